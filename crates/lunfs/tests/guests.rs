@@ -261,7 +261,7 @@ fn direct_and_copied_io_are_coherent() {
     let mut guest = Guest::connect(&socket);
     run_workload(&mut guest, &file, &mut contents, 200);
     let (moved, copied) = io_counts(&fixture);
-    assert!(moved > 800 && copied > 100, "{moved} moved, {copied} copied");
+    assert!(moved > 800 && copied > 10, "{moved} moved, {copied} copied");
     drop(guest);
     wait_until("its end", || listed(&fixture).contains("\"clients\":0"));
 

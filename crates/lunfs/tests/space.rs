@@ -68,8 +68,7 @@ fn another_host_raises_the_alarm_of_a_large_volume_and_uses_what_is_freed() {
     fixture.wait_for_log("b", |line| line.contains(r#""event":"space""#));
     run_ok(&fixture, &["disk", "delete", "a/old"]);
     wait_until("it is freed", || json(&fixture, &["info", "a"])["blocks_freeing"] == 0);
-    // Three times what was free before. All of it would take b most of the limit of a command.
-    run_ok(&fixture, &["disk", "create", "b/new", "--size=12G", "--format=lazy"]);
+    run_ok(&fixture, &["disk", "create", "b/new", "--size=36G", "--format=lazy"]);
 }
 
 #[test_needs(fuse)]

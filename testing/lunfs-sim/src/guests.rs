@@ -50,8 +50,8 @@ pub use daemon::export;
 pub struct GuestOptions {
     /// The number of exported files.
     pub files: usize,
-    /// Bytes in each half of a redo log.
-    half_len: u64,
+    /// Bytes of data in each segment of a redo log.
+    segment_len: u64,
     /// Requests that a guest has in flight.
     depth: usize,
     /// Mean pause between two of them, in nanoseconds.
@@ -60,10 +60,10 @@ pub struct GuestOptions {
     flushes: u32,
     /// Per million: a second guest starts on the disk of one that waits.
     rivals: u32,
-    /// Per million changes of a redo log: its daemon dies before it, or in its middle.
+    /// Per million changes of a redo log: its daemon dies before it.
     deaths: u32,
-    /// Per million: an append to a redo log fails.
-    failed_appends: u32,
+    /// Per million: a redo log gets no more memory.
+    failed_allocations: u32,
     /// Mean pause between the other changes that a host makes to a file, if it makes any.
     neighbours: Option<u64>,
     aim: Option<Aim>,
@@ -75,13 +75,13 @@ impl GuestOptions {
         let rng = SeededRng::stream(seed, "guests");
         let drawn = GuestOptions {
             files: *rng.pick(&[1, 1, 2]),
-            half_len: *rng.pick(&[20 << 10, 64 << 10, 1 << 20]),
+            segment_len: *rng.pick(&[16 << 10, 32 << 10, 512 << 10]),
             depth: *rng.pick(&[1, 2, 4]),
             think: *rng.pick(&[1, 5, 40]) * MILLISECOND / 2,
             flushes: *rng.pick(&[1, 8, 25]),
             rivals: *rng.pick(&[0, 0, 20_000, 200_000]),
-            deaths: *rng.pick(&[10_000, 30_000]),
-            failed_appends: *rng.pick(&[0, 0, 100_000]),
+            deaths: *rng.pick(&[3_000, 10_000]),
+            failed_allocations: *rng.pick(&[0, 0, 400_000]),
             neighbours: rng.pick(&[None, Some(20), Some(200)]).map(|pause| pause * MILLISECOND),
             aim: match rng.below(100) {
                 0..8 => Some(Aim::EarlyRival),
@@ -222,12 +222,12 @@ impl Guests {
     }
 
     fn machine(&self, boot: [u8; 16]) -> Rc<MemoryMachine> {
-        let half_len = self.options.get().expect("the run has guests").half_len;
+        let segment_len = self.options.get().expect("the run has guests").segment_len;
         let mut machines = self.machines.borrow_mut();
         // A real boot ID is random, which the seal of a log relies on.
         let id = u128::from_le_bytes(boot);
         let random = u128::from(mix(id as u64 ^ mix((id >> 64) as u64))).to_le_bytes();
-        Rc::clone(machines.entry(boot).or_insert_with(|| MemoryMachine::new(random, half_len)))
+        Rc::clone(machines.entry(boot).or_insert_with(|| MemoryMachine::new(random, segment_len)))
     }
 
     /// Ends a guest's process.

@@ -141,8 +141,10 @@ stats! {
     guest_overwrites,
     /// Flushes of guests that did.
     guest_flushes_direct,
-    /// Writes of guests that went through the volume.
+    /// Writes that a guest thread put in the redo log and on the LUN.
     guest_writes_logged,
+    /// Writes of guests that the core thread executed.
+    guest_writes_on_core,
     /// Daemons killed at a change of a redo log.
     deaths_at_redo_log,
     /// Guests that outlived their daemon and were admitted again.

@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
-use lunfs_core::env::IoFuture;
-use lunfs_core::export::machine::{Batch, Client, LogFile, Machine, Open};
-use tokio::sync::mpsc::UnboundedSender;
+use lunfs_core::export::machine::{Client, LogFile, LogLayout, Machine, Open};
+use send_wrapper::SendWrapper;
+
+/// The segments of a log.
+const SEGMENTS: usize = 4;
 
 /// One boot of a machine.
 pub struct MemoryMachine {
     boot: [u8; 16],
-    half_len: u64,
+    layout: LogLayout,
     logs: RefCell<BTreeMap<PathBuf, Rc<Contents>>>,
     /// The IDs of the processes that run.
     pub processes: RefCell<BTreeSet<u64>>,
@@ -27,21 +30,29 @@ struct Contents {
     is_locked: Cell<bool>,
 }
 
-/// The tasks and the faults of one daemon.
+/// The faults of one daemon. By default it has none.
 pub trait Daemon {
-    /// Runs a task of the daemon.
-    fn spawn(&self, task: IoFuture<()>);
     /// Precedes each change of a log. `false`: the daemon has died, so the change is left out.
-    fn reaches_next_change(&self) -> bool;
-    /// How many bytes of an append are written. It fails unless that is all of them.
-    fn appended_len(&self, len: u64) -> u64;
+    fn reaches_next_change(&self) -> bool {
+        true
+    }
+    /// Follows the publication of an entry.
+    fn has_published(&self) {}
+    /// Whether a log gets more memory.
+    fn has_memory(&self) -> bool {
+        true
+    }
 }
 
+/// A daemon without faults.
+impl Daemon for () {}
+
 impl MemoryMachine {
-    /// A machine without logs or processes.
-    pub fn new(boot: [u8; 16], half_len: u64) -> Rc<MemoryMachine> {
+    /// A machine without logs or processes. Each segment of a log has `data_len` bytes of data.
+    pub fn new(boot: [u8; 16], data_len: u64) -> Rc<MemoryMachine> {
         let (logs, processes, failed_flushes) = Default::default();
-        Rc::new(MemoryMachine { boot, half_len, logs, processes, failed_flushes })
+        let layout = LogLayout { segments: SEGMENTS, data_len };
+        Rc::new(MemoryMachine { boot, layout, logs, processes, failed_flushes })
     }
 
     /// The machine as a daemon sees it.
@@ -87,15 +98,15 @@ impl Machine for View {
         self.failed_flushes
     }
 
-    fn half_len(&self) -> u64 {
-        self.machine.half_len
+    fn log_layout(&self) -> LogLayout {
+        self.machine.layout
     }
 
     fn logs(&self) -> Vec<PathBuf> {
         self.machine.logs.borrow().keys().cloned().collect()
     }
 
-    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Box<dyn LogFile>>> {
+    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>> {
         if how == Open::Created && self.daemon.reaches_next_change() {
             self.machine.logs.borrow_mut().entry(path.to_owned()).or_default();
         }
@@ -104,7 +115,8 @@ impl Machine for View {
         if has_lock && contents.is_locked.replace(true) {
             return Ok(None);
         }
-        Ok(Some(Box::new(Log { contents, has_lock, daemon: Rc::clone(&self.daemon) })))
+        let log = Log { contents, has_lock, daemon: Rc::clone(&self.daemon) };
+        Ok(Some(Arc::new(OneThreadLog(SendWrapper::new(log)))))
     }
 
     fn remove_log(&self, path: &Path) -> io::Result<()> {
@@ -113,11 +125,10 @@ impl Machine for View {
         }
         Ok(())
     }
-
-    fn spawn_appender(&self, task: IoFuture<()>) {
-        self.daemon.spawn(task);
-    }
 }
+
+/// Simulated guest threads are tasks of the core thread.
+struct OneThreadLog(SendWrapper<Log>);
 
 struct Log {
     contents: Rc<Contents>,
@@ -133,51 +144,58 @@ impl Contents {
         }
         bytes[at as usize..end].copy_from_slice(data);
     }
+
+    /// Panics beyond the allocated memory.
+    fn overwrite(&self, at: u64, data: &[u8]) {
+        self.bytes.borrow_mut()[at as usize..][..data.len()].copy_from_slice(data);
+    }
 }
 
 impl Log {
-    fn change(&self, change: impl FnOnce(&Contents)) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce(&Contents)) {
         assert!(self.has_lock, "only the daemon that has locked a log changes it");
         if self.daemon.reaches_next_change() {
             change(&self.contents);
         }
-        Ok(())
     }
 }
 
-impl LogFile for Log {
+impl LogFile for OneThreadLog {
     fn read(&self, len_max: u64) -> io::Result<Vec<u8>> {
-        let bytes = self.contents.bytes.borrow();
+        let bytes = self.0.contents.bytes.borrow();
         Ok(bytes[..bytes.len().min(len_max as usize)].to_vec())
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.change(|contents| contents.write(at, bytes))
+        self.0.change(|contents| contents.write(at, bytes));
+        Ok(())
     }
 
-    fn append(&self, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>) {
-        let (contents, daemon) = (Rc::clone(&self.contents), Rc::clone(&self.daemon));
-        self.daemon.spawn(Box::pin(async move {
-            for batch in batches {
-                if !daemon.reaches_next_change() {
-                    return;
-                }
-                let len = daemon.appended_len(batch.len);
-                contents.write(batch.at, &Vec::from_iter(batch.parts()).concat()[..len as usize]);
-                if len < batch.len {
-                    return drop(results.send(Err(io::ErrorKind::StorageFull.into())));
-                }
-                drop(results.send(Ok(())));
-            }
-        }));
+    fn allocate(&self, at: u64, len: u64) -> io::Result<()> {
+        if !self.0.daemon.has_memory() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.write(at + len, &[])
+    }
+
+    fn fill(&self, at: u64, bytes: &[u8]) {
+        let (first, second) = bytes.split_at(bytes.len() / 2);
+        self.0.change(|contents| contents.overwrite(at, first));
+        self.0.change(|contents| contents.overwrite(at + first.len() as u64, second));
+    }
+
+    fn publish(&self, at: u64, word: u64) {
+        self.0.change(|contents| contents.overwrite(at, &word.to_le_bytes()));
+        self.0.daemon.has_published();
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.change(|contents| contents.bytes.borrow_mut().resize(len as usize, 0))
+        self.0.change(|contents| contents.bytes.borrow_mut().resize(len as usize, 0));
+        Ok(())
     }
 
     fn free(&self, at: u64, len: u64) -> io::Result<()> {
-        self.change(|contents| contents.write(at, &vec![0; len as usize]))
+        self.write(at, &vec![0; len as usize])
     }
 
     fn is_short_of_space(&self) -> io::Result<bool> {

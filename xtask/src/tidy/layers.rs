@@ -22,7 +22,8 @@ const CRATES: [(&str, Layers); 10] = [
 
 const CORE: Layers = &[
     &["env", "error", "token", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
-    &["budget"],
+    &["budget", "units"],
+    &["placement", "log_buffer"],
     &["map_cache"],
     &["reservation"],
     &["intent"],

@@ -1,7 +1,8 @@
 //! The memory for the maps of all disks of a host, and the caches that share it.
 //!
 //! Eviction is a clock: it visits the caches in turn, and drops what was not used since its last
-//! visit. Only the core inserts and evicts; other threads look up. Any entry may go at any time.
+//! visit. Only the core inserts and evicts; other threads look entries up and change them. Any
+//! entry may go at any time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -112,6 +113,18 @@ impl<K: Ord + Copy + 'static, V: 'static> Cache<K, V> {
         let slot = state.slots.get_mut(&key)?;
         slot.is_recent = true;
         Some(with(&mut slot.value))
+    }
+
+    /// Changes an entry. `change` returns its new size, which the next insertion makes room for.
+    pub fn change(&self, key: K, change: impl FnOnce(&mut V) -> usize) {
+        let mut state = self.lock();
+        let Some(slot) = state.slots.get_mut(&key) else { return };
+        let bytes = change(&mut slot.value) as u64 + OVERHEAD;
+        let old = std::mem::replace(&mut slot.bytes, bytes);
+        if bytes != old {
+            state.used.iter().for_each(|used| _ = used.fetch_add(bytes, Relaxed));
+            state.credit(old);
+        }
     }
 
     /// Replaces an entry by the result of `make`, which gets the old one and also returns a size.

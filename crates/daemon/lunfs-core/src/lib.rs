@@ -8,7 +8,9 @@
 //! | `env`, `error`, `types`, `counters`, `waits` | environment traits, errors, plain values |
 //! | `lifecycle`, `interrupt` | mount phase, operations and tasks in flight, signals |
 //! | `budget` | the memory that all caches of maps share |
-//! | `map_cache` | maps that other threads use for direct I/O, and their recall (R19) |
+//! | `units`, `placement` | blocks and extents, and the space that a write gets |
+//! | `log_buffer` | the entries of a redo log, which any thread may add |
+//! | `map_cache` | maps and blocks that other threads use for direct I/O, and their recall (R19) |
 //! | `reservation` | this process's key and its registration with the array |
 //! | `intent` | compare-and-write from plain writes and the reservation (R20, R21) |
 //! | `device` | the lease gate (R1), compare-and-writes in doubt (R2) |
@@ -34,7 +36,7 @@
 //! Three modules work without a mount: `format` creates a volume, `resignature` changes its
 //! identity or fence, and `offline` lists what `lunfs-check` uses.
 //!
-//! Rules R1..R41 and write ordering: docs/protocol.md.
+//! Rules R1..R47 and write ordering: docs/protocol.md.
 #![forbid(unsafe_code)]
 
 mod base;
@@ -61,10 +63,12 @@ pub mod journal;
 mod leave;
 mod lifecycle;
 pub mod lock;
+mod log_buffer;
 mod map_cache;
 mod membership;
 pub mod offline;
 mod overlay;
+mod placement;
 pub mod range_lock;
 pub mod reservation;
 mod resignature;
@@ -75,6 +79,7 @@ mod tasks;
 pub mod token;
 mod traces;
 mod types;
+mod units;
 mod upcalls;
 mod upgrade;
 mod vdisk;
@@ -106,8 +111,9 @@ pub use interrupt::{Interrupt, Progress};
 pub use join::read_mountable_superblock;
 pub use lifecycle::yield_now;
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
+pub use log_buffer::{Entry as LogEntry, Space as LogSpace};
 pub use lunfs_format::Access;
-pub use map_cache::{CacheMiss, CachedIo, MapCache, Recall, Route, Segment};
+pub use map_cache::{CachedIo, FileIo, MapCache, Recall, Route, Segment};
 pub use membership::{
     Exclusion, claim, exclude_hosts, exclude_hosts_without_fence, exit_record, liveness,
     mark_slots_dead,

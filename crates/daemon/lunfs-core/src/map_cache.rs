@@ -1,7 +1,7 @@
 //! A cache of one file's map, from which another thread does direct I/O without calling the core.
 //!
 //! ```text
-//!  core: load under shared guards --> open --> other thread: begin, I/O, drop
+//!  core: load under shared guards --> open --> other thread: route, I/O, complete
 //!                 ^                     |
 //!                 +--- suspended <------+  recall: no I/O begins; wait for the I/O in flight
 //! ```
@@ -18,28 +18,41 @@
 //! | the gate closes | no I/O begins; a registration waits for the writes | kept |
 //!
 //! While the file is *clean*, a flush of the LUN makes all its acknowledged changes durable, so the
-//! other thread may send that too (R43). Each of these events ends that.
+//! other thread may send that too (R43). Each of these events ends that, as does a logged write.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `write` | the path of a write, and first writes |
+//! | `region` | the cached runs |
+//! | `pool` | the free blocks that first writes take |
+//! | `recall` | the caches of a guard |
 //!
 //! The mutex is held only for lookups, never while guest memory is touched.
 
-use std::cell::RefCell;
+pub(crate) mod pool;
+mod recall;
+mod region;
+mod write;
+
+use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use self::pool::Pool;
+pub(crate) use self::recall::MapCaches;
+pub use self::recall::Recall;
+pub(crate) use self::region::KnownExtent;
+use self::region::Region;
+use self::write::LoggedWrite;
+pub(crate) use self::write::{ExtentChange, WriteTerms};
 use crate::budget::{Budget, Cache};
 use crate::env::Instant;
+use crate::placement::{Layout, Streams};
+use crate::units::{REGION, extent_ranges};
 
-/// Bytes of the file whose runs are kept and evicted together. A multiple of an extent.
-const REGION: u64 = 16 << 20;
-/// After this many declined lookups in a row, only one unknown write in `LOOKUP_INTERVAL` is looked
-/// up. That spares a client that fills its disk one of two lookups. An overwrite among them may be
-/// logged, which is merely slower.
-const STREAK_MIN: u32 = 8;
-/// Odd, so that a sequential overwrite gets a lookup at the start of a chunk that is not logged.
-const LOOKUP_INTERVAL: u32 = 7;
 /// After this time without a write, a write-back ends the writes from a cache.
 const WRITER_IDLE: Duration = Duration::from_millis(300);
 /// The change time of a file is committed this long after a client's flush.
@@ -75,41 +88,6 @@ pub(crate) fn are_inside(segments: &[Segment], size: u64) -> bool {
     segments.iter().all(|it| it.at.is_none_or(|at| is_inside(at, it.len)))
 }
 
-/// A cached part of one extent.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Run {
-    pub segment: Segment,
-    pub is_writable: bool,
-}
-
-/// A run as it is stored, in 16 bytes.
-#[derive(Clone, Copy, Debug)]
-struct Packed {
-    /// Offsets in its region.
-    from: u32,
-    to: u32,
-    /// 0 for a hole; otherwise one more than the offset on the LUN, doubled, plus 1 if writable.
-    place: u64,
-}
-
-impl Packed {
-    fn of(Run { segment, is_writable }: Run, from: u64) -> Packed {
-        let [from, to] = [from, from + segment.len].map(|it| it as u32);
-        Packed {
-            from,
-            to,
-            place: segment.at.map_or(0, |at| (at + 1) << 1 | u64::from(is_writable)),
-        }
-    }
-}
-
-/// The indices of the runs of a region that begin in an extent.
-fn within(runs: &[Packed], extent: &Range<u64>) -> Range<usize> {
-    let index = |at| runs.partition_point(|run| u64::from(run.from) < at);
-    let from = extent.start % REGION;
-    index(from)..index(from + extent.end - extent.start)
-}
-
 /// The way of a request to an export.
 #[derive(Debug)]
 pub enum Route {
@@ -117,16 +95,16 @@ pub enum Route {
     Cached(CachedIo),
     /// The same if `BlockFile::map_direct` permits it.
     LookUp,
-    /// A write goes through the core and the redo log.
-    Logged,
+    /// Through the core.
+    Core,
 }
 
-/// A read or an overwrite that a map cache could have served.
-#[derive(Clone, Debug)]
-pub struct CacheMiss {
+/// A read or write, in flight or for which a cache is loaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileIo {
     /// The bytes of the file.
     pub range: Range<u64>,
-    /// Whether they were overwritten.
+    /// Whether they are written.
     pub is_write: bool,
 }
 
@@ -134,8 +112,9 @@ pub struct CacheMiss {
 #[derive(Debug, Default)]
 pub struct MapCache {
     state: Mutex<State>,
-    /// By region, in order. A lookup holds `state` too.
-    runs: Arc<Cache<u64, Vec<Packed>>>,
+    /// A lookup or a change holds `state` too.
+    regions: Arc<Cache<u64, Region>>,
+    pub(crate) pool: Pool,
     /// Notified when an I/O ends.
     ended: Notify,
 }
@@ -143,53 +122,80 @@ pub struct MapCache {
 #[derive(Debug, Default)]
 struct State {
     /// The lease deadlines for reads and for writes; zero while they are suspended.
-    until: [Instant; 2],
+    reads_until: Instant,
+    writes_until: Instant,
     /// The lease deadline for flushes. `None`: the file may not be clean.
     clean_until: Option<Instant>,
     /// The flushes before this time are followed by a commit of the file's times.
     times_due: Instant,
     /// When the last write began, or was permitted.
     last_write: Instant,
-    /// The logical block size of the LUN.
+    /// The logical block size of the LUN, and the size of the file.
     unit: u64,
-    /// The lookups of writes that were declined since the last flush or successful one.
-    streak: u32,
-    /// The writes of unknown ranges during streaks.
-    unknown: u32,
-    /// The bytes of the writes that began here since `take_written`.
-    written: u64,
-    /// The file range of each I/O in flight, and whether it writes.
-    in_flight: Vec<(Range<u64>, bool)>,
+    size: u64,
+    in_flight: Vec<FileIo>,
+    terms: WriteTerms,
+    /// Set while it has a loan, and so may log writes.
+    layout: Option<Layout>,
+    streams: Streams,
+    /// By extent. They outlast the map, until the core has taken them (R45).
+    changes: BTreeMap<u64, ExtentChange>,
+    /// How many more extents may change, and below which number the core is asked for more.
+    room: usize,
+    room_low: usize,
+    /// The last write was logged.
+    is_logging: bool,
+    /// `BlockFile::replenish` is about to run.
+    is_replenishing: bool,
 }
 
 impl State {
-    /// The route of a request whose range is not in the map, or not as writable.
-    fn route_unknown(&mut self, is_write: bool) -> Route {
-        if !is_write || self.streak < STREAK_MIN {
-            return Route::LookUp;
-        }
-        self.unknown = self.unknown.wrapping_add(1);
-        if self.unknown.is_multiple_of(LOOKUP_INTERVAL) { Route::LookUp } else { Route::Logged }
+    fn suspend(&mut self) {
+        self.reads_until = Instant(0);
+        self.close_writes();
+        self.clean_until = None;
+    }
+
+    fn close_writes(&mut self) {
+        (self.writes_until, self.layout, self.is_logging) = (Instant(0), None, false);
     }
 }
 
-/// A direct I/O that began from a cache. It is dropped once the LUN has completed it, and before a
-/// guest is acknowledged.
+/// What a load permits.
+pub(crate) struct Opening {
+    pub until: Instant,
+    pub unit: u64,
+    pub size: u64,
+    /// `None` leaves writes as they are.
+    pub writes: Option<WriteOpening>,
+}
+
+pub(crate) struct WriteOpening {
+    pub now: Instant,
+    pub terms: WriteTerms,
+    /// With a loan: where first writes go, and how many extents they may change.
+    pub loan: Option<(Layout, usize)>,
+}
+
+/// A direct I/O that began from a cache. It is completed or dropped once the LUN has ended it, and
+/// before a guest is acknowledged.
 #[derive(Debug)]
 pub struct CachedIo {
     /// The whole range, in order. Offsets and lengths are multiples of the logical block size.
     pub segments: Vec<Segment>,
     /// R1: nothing is submitted at this moment or later, and a later read is not delivered.
     pub until: Instant,
-    access: (Range<u64>, bool),
+    access: FileIo,
+    logged: Option<LoggedWrite>,
     cache: Arc<MapCache>,
 }
 
 impl Drop for CachedIo {
     fn drop(&mut self) {
+        self.logged = None;
         let mut state = self.cache.lock();
         let index = state.in_flight.iter().position(|access| *access == self.access);
-        state.in_flight.swap_remove(index.expect("`begin` has listed it"));
+        state.in_flight.swap_remove(index.expect("it was listed when it began"));
         drop(state);
         self.cache.ended.notify_waiters();
     }
@@ -202,20 +208,39 @@ impl MapCache {
 
     /// Decides how a request begins, on any thread.
     pub fn route(self: &Arc<Self>, range: Range<u64>, is_write: bool, now: Instant) -> Route {
+        if is_write { self.route_write(range, now, false) } else { self.route_read(range, now) }
+    }
+
+    /// The same for a request that has missed, right after its load.
+    pub(crate) fn route_again(self: &Arc<Self>, access: &FileIo, now: Instant) -> Route {
+        match access.is_write {
+            true => self.route_write(access.range.clone(), now, true),
+            false => self.route_read(access.range.clone(), now),
+        }
+    }
+
+    fn route_read(self: &Arc<Self>, range: Range<u64>, now: Instant) -> Route {
         let mut state = self.lock();
-        let Some(segments) = self.lookup(&range, is_write) else {
-            return state.route_unknown(is_write);
-        };
-        let until = state.until[usize::from(is_write)];
-        if now >= until || !are_aligned(&segments, state.unit) {
+        let is_open = now < state.reads_until && range.end <= state.size;
+        let segments = is_open.then(|| self.locate(&range, false)).flatten();
+        let Some(segments) = segments.filter(|all| are_aligned(all, state.unit)) else {
             return Route::LookUp;
+        };
+        let until = state.reads_until;
+        Route::Cached(self.list_read(&mut state, range, segments, until))
+    }
+
+    /// Begins a read or an overwrite. `None`: the caller must ask the core.
+    pub fn begin(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        is_write: bool,
+        now: Instant,
+    ) -> Option<CachedIo> {
+        match self.route(range, is_write, now) {
+            Route::Cached(cached) => Some(cached),
+            Route::LookUp | Route::Core => None,
         }
-        if is_write {
-            (state.written, state.last_write) = (state.written + range.end - range.start, now);
-        }
-        state.in_flight.push((range.clone(), is_write));
-        let cache = Arc::clone(self);
-        Route::Cached(CachedIo { segments, until, access: (range, is_write), cache })
     }
 
     /// Begins a read that the core has looked up.
@@ -225,8 +250,29 @@ impl MapCache {
         segments: Vec<Segment>,
         until: Instant,
     ) -> CachedIo {
-        self.lock().in_flight.push((range.clone(), false));
-        CachedIo { segments, until, access: (range, false), cache: Arc::clone(self) }
+        self.list_read(&mut self.lock(), range, segments, until)
+    }
+
+    fn list_read(
+        self: &Arc<Self>,
+        state: &mut State,
+        range: Range<u64>,
+        segments: Vec<Segment>,
+        until: Instant,
+    ) -> CachedIo {
+        let access = FileIo { range, is_write: false };
+        state.in_flight.push(access.clone());
+        CachedIo { segments, until, access, logged: None, cache: Arc::clone(self) }
+    }
+
+    /// The segments of a range, if all of it is cached.
+    fn locate(&self, range: &Range<u64>, is_write: bool) -> Option<Vec<Segment>> {
+        let mut segments = Vec::new();
+        let is_known = extent_ranges(range.start, range.end - range.start).all(|part| {
+            let locate = |region: &mut Region| region.locate(&part, is_write, &mut segments);
+            self.regions.with(part.index / REGION, locate) == Some(true)
+        });
+        is_known.then_some(segments)
     }
 
     /// Whether a flush of the LUN that begins now is all that a client's flush needs.
@@ -244,45 +290,16 @@ impl MapCache {
         is_first
     }
 
-    pub(crate) fn set_clean(&self, until: Instant) {
-        self.lock().clean_until = Some(until);
-    }
-
-    /// Accepts no more writes if there has been none for a while. Returns whether any may complete.
-    fn close_if_idle(&self, now: Instant) -> bool {
+    /// Follows a logged write. Returns whether `BlockFile::replenish` must run.
+    pub fn begin_replenishing(&self) -> bool {
         let mut state = self.lock();
-        if now >= state.last_write + WRITER_IDLE {
-            state.until[1] = Instant(0);
-        }
-        state.until[1] != Instant(0) || state.in_flight.iter().any(|(_, is_write)| *is_write)
-    }
-
-    /// Begins a read or an overwrite. `None`: the caller must ask the core.
-    pub fn begin(
-        self: &Arc<Self>,
-        range: Range<u64>,
-        is_write: bool,
-        now: Instant,
-    ) -> Option<CachedIo> {
-        match self.route(range, is_write, now) {
-            Route::Cached(cached) => Some(cached),
-            Route::LookUp | Route::Logged => None,
-        }
-    }
-
-    /// The core has declined to write a range directly.
-    pub(crate) fn extend_streak(&self) {
-        let mut state = self.lock();
-        state.streak = state.streak.saturating_add(1);
-    }
-
-    /// A lookup has succeeded, or a flush commits the blocks of earlier writes.
-    pub fn end_streak(&self) {
-        self.lock().streak = 0;
-    }
-
-    pub(crate) fn take_written(&self) -> u64 {
-        std::mem::take(&mut self.lock().written)
+        let is_due = !state.is_replenishing
+            && state.layout.is_some()
+            && (state.room < state.room_low
+                || self.pool.is_low()
+                || state.terms.log.as_ref().is_some_and(|log| log.is_flush_due()));
+        state.is_replenishing |= is_due;
+        is_due
     }
 
     /// Whether any I/O is in flight.
@@ -290,197 +307,111 @@ impl MapCache {
         !self.lock().in_flight.is_empty()
     }
 
-    /// Drops the map. I/O in flight continues.
+    /// Drops the map, and all permissions. I/O in flight continues.
     pub fn clear(&self) {
-        let _state = self.lock();
-        self.runs.clear();
-    }
-
-    /// Whether a run starts at this file offset.
-    pub(crate) fn contains(&self, at: u64) -> bool {
-        self.runs.with(at / REGION, |runs| !within(runs, &(at..at + 1)).is_empty()) == Some(true)
-    }
-
-    /// Replaces the runs of an extent by consecutive ones from its start.
-    pub(crate) fn insert(&self, budget: &Budget, extent: &Range<u64>, runs: Vec<Run>) {
-        let new = runs.into_iter().scan(extent.start % REGION, |from, run| {
-            Some(Packed::of(run, std::mem::replace(from, *from + run.segment.len)))
-        });
-        self.runs.put(budget, extent.start / REGION, |old| {
-            let mut all = old.unwrap_or_default();
-            all.splice(within(&all, extent), new);
-            let bytes = all.capacity() * size_of::<Packed>();
-            (all, bytes)
-        });
-    }
-
-    /// Lets reads begin before `until`, and after a write at the time `written` also writes.
-    pub(crate) fn open(&self, until: Instant, unit: u64, written: Option<Instant>) {
         let mut state = self.lock();
-        (state.until[0], state.unit) = (until, unit);
+        state.suspend();
+        self.regions.clear();
+    }
+}
+
+/// The core's side.
+impl MapCache {
+    /// The extents of a range that are not cached, all of one region.
+    pub(crate) fn missing(&self, extents: Range<u64>) -> Vec<u64> {
+        let unknown =
+            |region: &mut Region| extents.clone().filter(|it| !region.knows(*it)).collect();
+        self.regions.with(extents.start / REGION, unknown).unwrap_or_else(|| extents.collect())
+    }
+
+    /// Caches extents of one region. It leaves out those that have changed since the core took
+    /// their changes (R45).
+    pub(crate) fn insert(&self, budget: &Budget, extents: Vec<KnownExtent>) {
+        let (state, Some(first)) = (self.lock(), extents.first()) else { return };
+        self.regions.put(budget, first.index / REGION, |old| {
+            let mut region = old.unwrap_or_default();
+            let current = extents.into_iter().filter(|it| !state.changes.contains_key(&it.index));
+            current.for_each(|extent| region.insert(extent));
+            let bytes = region.bytes();
+            (region, bytes)
+        });
+    }
+
+    pub(crate) fn open(&self, Opening { until, unit, size, writes }: Opening) {
+        let mut state = self.lock();
+        (state.reads_until, state.unit, state.size) = (until, unit, size);
         state.clean_until = state.clean_until.map(|_| until);
-        if let Some(at) = written {
-            (state.until[1], state.last_write) = (until, at);
+        if let Some(WriteOpening { now, terms, loan }) = writes {
+            (state.writes_until, state.last_write, state.terms) = (until, now, terms);
+            state.layout = loan.map(|(layout, _)| layout);
+            state.room = loan.map_or(0, |(_, room)| room);
+            state.room_low = state.room / 2;
         }
     }
 
+    /// Forgets the lent blocks. Its changes were taken, or are discarded with the file's data.
+    pub(crate) fn end_loan(&self) {
+        let mut state = self.lock();
+        state.close_writes();
+        state.changes.clear();
+        self.pool.take_all();
+    }
+
+    /// Follows `BlockFile::replenish`, or a request for it that was dropped.
+    pub fn end_replenishing(&self) {
+        self.lock().is_replenishing = false;
+    }
+
+    /// Does nothing if a write has changed the map since the caller looked.
+    pub(crate) fn set_clean(&self, until: Instant) {
+        let mut state = self.lock();
+        state.clean_until = state.changes.is_empty().then_some(until);
+    }
+
+    pub(crate) fn changed_extents(&self) -> Vec<u64> {
+        self.lock().changes.keys().copied().collect()
+    }
+
+    pub(crate) fn changed_count(&self) -> usize {
+        self.lock().changes.len()
+    }
+
+    /// The blocks that its changes allocate.
+    pub(crate) fn growth(&self) -> u64 {
+        self.lock().changes.values().flat_map(|change| &change.runs).map(|run| run.len).sum()
+    }
+
+    pub(crate) fn take_change(&self, index: u64) -> Option<ExtentChange> {
+        self.lock().changes.remove(&index)
+    }
+
+    /// Accepts no more writes if there has been none for a while. Returns whether any may complete,
+    /// or has left a change.
+    fn close_if_idle(&self, now: Instant) -> bool {
+        let mut state = self.lock();
+        if now >= state.last_write + WRITER_IDLE {
+            state.close_writes();
+        }
+        state.writes_until != Instant(0)
+            || state.in_flight.iter().any(|access| access.is_write)
+            || !state.changes.is_empty()
+    }
+
     /// Waits until no I/O in flight satisfies the predicate.
-    async fn drain(&self, is_awaited: impl Fn(&Range<u64>, bool) -> bool) {
+    async fn drain(&self, is_awaited: impl Fn(&FileIo) -> bool) {
         loop {
             let ended = self.ended.notified();
-            if !self.lock().in_flight.iter().any(|(range, is_write)| is_awaited(range, *is_write)) {
+            if !self.lock().in_flight.iter().any(&is_awaited) {
                 return;
             }
             ended.await;
         }
     }
 
-    /// The segments of a range, if all of it is cached.
-    fn lookup(&self, range: &Range<u64>, is_write: bool) -> Option<Vec<Segment>> {
-        let (mut segments, mut next) = (Vec::new(), range.start);
-        while next < range.end {
-            let from = next % REGION;
-            let find = |runs: &mut Vec<Packed>| {
-                runs.get(runs.partition_point(|run| u64::from(run.to) <= from)).copied()
-            };
-            let run = self.runs.with(next / REGION, find)??;
-            let skipped = from.checked_sub(run.from.into())?;
-            if is_write && run.place & 1 == 0 {
-                return None;
-            }
-            let len = (u64::from(run.to) - from).min(range.end - next);
-            add_segment(&mut segments, (run.place >> 1).checked_sub(1).map(|at| at + skipped), len);
-            next += len;
-        }
-        Some(segments)
-    }
-
-    fn forget(&self, extent: &Range<u64>) {
+    fn forget(&self, index: u64) {
         // An I/O that has found the old runs is listed before this returns.
         let mut state = self.lock();
         state.clean_until = None;
-        self.runs.with(extent.start / REGION, |runs| drop(runs.drain(within(runs, extent))));
-    }
-}
-
-/// What a recall does to the cached map and its I/O.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recall {
-    /// The map may change.
-    DropMap,
-    /// Every visible block stays where it is.
-    KeepMap,
-    /// The I/O continues, since no block is freed either.
-    Nothing,
-}
-
-/// The caches that depend on a guard or on the gate.
-#[derive(Default)]
-pub(crate) struct MapCaches(RefCell<Vec<Weak<MapCache>>>);
-
-impl MapCaches {
-    pub fn add(&self, cache: &Arc<MapCache>) {
-        let (mut caches, new) = (self.0.borrow_mut(), Arc::downgrade(cache));
-        caches.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&new));
-        caches.push(new);
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.borrow().iter().all(|cache| cache.strong_count() == 0)
-    }
-
-    fn all(&self) -> Vec<Arc<MapCache>> {
-        self.0.borrow().iter().filter_map(Weak::upgrade).collect()
-    }
-
-    /// No I/O begins until the next load.
-    pub fn suspend(&self) {
-        for cache in self.all() {
-            let mut state = cache.lock();
-            (state.until, state.clean_until) = ([Instant(0); 2], None);
-        }
-    }
-
-    /// Ends the writes of idle caches. Returns whether any write may still complete.
-    pub fn close_idle(&self, now: Instant) -> bool {
-        self.all().iter().fold(false, |is_open, cache| cache.close_if_idle(now) | is_open)
-    }
-
-    /// Suspends all I/O and waits for it. The caller excludes loads.
-    pub async fn recall(&self, recall: Recall) {
-        if recall == Recall::Nothing {
-            return;
-        }
-        self.suspend();
-        for cache in self.all() {
-            cache.drain(|_, _| true).await;
-        }
-        if recall == Recall::DropMap {
-            self.all().iter().for_each(|cache| cache.clear());
-            self.0.take();
-        }
-    }
-
-    /// Drops an extent.
-    pub fn forget(&self, extent: &Range<u64>) {
-        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|cache| cache.forget(extent));
-    }
-
-    /// Waits for the writes to a range, which is suspended or dropped.
-    pub async fn drain_writes(&self, to: &Range<u64>) {
-        for cache in self.all() {
-            let overlaps = |range: &Range<u64>| range.start < to.end && to.start < range.end;
-            cache.drain(|range, is_write| is_write && overlaps(range)).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// How many of these writes are looked up.
-    fn lookups(cache: &Arc<MapCache>, writes: usize) -> usize {
-        let routes = (0..writes).map(|_| cache.route(0..4096, true, Instant(0)));
-        routes.filter(|route| matches!(route, Route::LookUp)).count()
-    }
-
-    #[test]
-    fn a_streak_of_first_writes_thins_out_the_lookups() {
-        let cache = Arc::<MapCache>::default();
-        (1..STREAK_MIN).for_each(|_| cache.extend_streak());
-        assert_eq!(lookups(&cache, 70), 70, "a deep queue on a cold cache is no streak");
-        cache.extend_streak();
-        assert_eq!(lookups(&cache, 70), 10);
-        assert!(matches!(cache.route(0..4096, false, Instant(0)), Route::LookUp));
-        cache.end_streak();
-        assert_eq!(lookups(&cache, 70), 70);
-    }
-
-    /// Each write-back suspends the cache. Most of a deep queue then went through the redo log.
-    #[test]
-    fn known_overwrites_are_looked_up_while_the_cache_is_suspended() {
-        let (cache, budget) = (Arc::<MapCache>::default(), Budget::default());
-        let segment = Segment { at: Some(4096), len: 4096 };
-        cache.insert(&budget, &(0..4096), vec![Run { segment, is_writable: true }]);
-        (0..STREAK_MIN).for_each(|_| cache.extend_streak());
-        assert_eq!(lookups(&cache, 70), 70);
-    }
-
-    #[test]
-    fn a_lookup_crosses_regions_but_no_gap() {
-        let (cache, budget) = (MapCache::default(), Budget::default());
-        let run = |at, len, is_writable| Run { segment: Segment { at, len }, is_writable };
-        let [before, last, first] = [0, 100, 200].map(|it| REGION - 200 + it..REGION - 100 + it);
-        cache.insert(&budget, &first, vec![run(Some(100), 60, true), run(None, 40, false)]);
-        cache.insert(&budget, &before, vec![run(None, 100, false)]);
-        cache.insert(&budget, &last, vec![run(Some(0), 100, true)]);
-        let joined = Segment { at: Some(90), len: 70 };
-        assert_eq!(cache.lookup(&(REGION - 10..REGION + 60), true), Some(vec![joined]));
-        assert_eq!(cache.lookup(&(REGION - 10..REGION + 61), true), None);
-        assert_eq!(cache.lookup(&(REGION + 70..REGION + 101), false), None);
-        cache.forget(&before);
-        assert_eq!(cache.lookup(&(REGION - 101..REGION), false), None);
-        assert!(cache.contains(last.start) && !cache.contains(before.start));
+        self.regions.with(index / REGION, |region| region.forget(index));
     }
 }

@@ -200,7 +200,10 @@ impl Volume {
         self.device.count(|c| c.rings_served += 1);
         match bell.request {
             Request::Transfer | Request::Release => self.locks.serve_release_request(&bell).await,
-            Request::PublishFreeSpace => self.store.publish_free_space().await,
+            Request::PublishFreeSpace => {
+                self.store.publish_free_space().await?;
+                self.store.release_spare_groups().await
+            }
             Request::RecheckFiles => {
                 self.file_locks.wake_waiters(&bell.locks);
                 self.files.serve_deleted_query(&bell.locks).await
@@ -345,7 +348,7 @@ impl Volume {
             // With its checkpoint held, the journal would fill with new times, and stop all guests.
             let written = match self.device.is_metadata_held() {
                 true => Ok(()),
-                false => self.inodes.write_back_with_space().await,
+                false => self.inodes.write_back_periodically().await,
             };
             match &written {
                 Err(e) if e.kind == Kind::Stopped => return written,
@@ -354,6 +357,8 @@ impl Volume {
                 }
                 Ok(()) => {}
             }
+            self.store.take_back_idle_pools();
+            self.inodes.trim_redo_logs();
             self.inodes.trim_inodes();
             self.locks.table.trim(self.device.now());
             match self.release_excess_locks().await {

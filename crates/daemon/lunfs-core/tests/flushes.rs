@@ -1,11 +1,10 @@
 //! What a guest's flush waits for, and when its thread may send it (R43, R44).
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{CacheMiss, DirectPermit, Fallocate, FileId, MapCache, Route, Volume};
+use lunfs_core::{DirectPermit, Fallocate, FileId, Volume};
 use lunfs_format::kind;
 use lunfs_testkit::MemoryMachine;
 
@@ -23,7 +22,6 @@ struct Guest {
     disk: FileId,
     machine: Rc<MemoryMachine>,
     export: Export,
-    cache: Arc<MapCache>,
 }
 
 impl Guest {
@@ -34,36 +32,31 @@ impl Guest {
         let export = Export::new(host, &machine, disk, false).await;
         assert!(export.admits(1).await);
         export.write(0, &pattern(8192, 1)).await;
-        let (env, lun, host, cache) = (env.clone(), lun.clone(), host.clone(), Arc::default());
-        let guest = Guest { env, lun, host, disk, machine, export, cache };
+        let (env, lun, host) = (env.clone(), lun.clone(), host.clone());
+        let guest = Guest { env, lun, host, disk, machine, export };
         guest.flush_through_core().await;
         guest
     }
 
     async fn flush_through_core(&self) {
         self.export.file.flush_for_client().await.expect("flush");
-        self.export.file.permit_flushes(&self.cache);
+        self.export.file.permit_flushes();
     }
 
     fn is_clean(&self) -> bool {
-        self.cache.is_clean(self.env.clock.now())
+        self.export.file.cache.is_clean(self.env.clock.now())
     }
 
     /// Overwrites sectors as a guest thread does. Returns whether the cache had them.
     async fn overwrite(&self, at: u64, data: Vec<u8>) -> bool {
         let (range, file) = (at..at + data.len() as u64, &self.export.file);
-        if let Route::Cached(write) = self.cache.route(range.clone(), true, self.env.clock.now()) {
-            let to = write.segments[0].at.expect("mapped");
-            self.env.lun.write(to, data, false, write.until).await.expect("write");
-            return true;
-        }
-        let permit = file.map_direct(&self.cache, range.clone(), true).await.expect("map");
-        let Some(DirectPermit::Mapped(write)) = permit else { panic!("it is not direct") };
+        let is_cached = file.cache.begin(range.clone(), true, self.env.clock.now()).is_some();
+        let permit = file.permit(range, true).await.expect("map");
+        let Some(DirectPermit::Cached(write)) = permit else { panic!("it is not direct") };
+        assert!(!write.needs_entry());
         let to = write.segments[0].at.expect("mapped");
         self.env.lun.write(to, data, false, write.until).await.expect("write");
-        write.complete_write();
-        file.load_cache(&self.cache, CacheMiss { range, is_write: true }).await;
-        false
+        is_cached
     }
 }
 
@@ -83,7 +76,7 @@ fn a_file_stays_clean_through_overwrites_and_the_commits_of_its_times() {
         for flush in 0..40 {
             assert!(guest.is_clean(), "{flush}");
             assert!(guest.overwrite(B, pattern(4096, 3)).await, "{flush}");
-            if guest.cache.note_flush(guest.env.clock.now()) {
+            if guest.export.file.cache.note_flush(guest.env.clock.now()) {
                 guest.export.file.commit_times_later();
             }
             sleep(&guest.env, 25).await;
@@ -109,7 +102,7 @@ fn any_other_change_needs_a_flush_through_the_core() {
                 _ => other.disks.snapshot(disk, b"u").await.expect("snapshot"),
             }
             assert!(!guest.is_clean(), "{change}");
-            guest.export.file.permit_flushes(&guest.cache);
+            guest.export.file.permit_flushes();
             assert!(change > 2 || !guest.is_clean(), "{change} is pending");
         }
     });
@@ -122,7 +115,7 @@ fn a_file_is_not_clean_before_its_record_is_durable() {
         guest.lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
         join(guest.flush_through_core(), async {
             let [record] = guest.lun.wait_held().await;
-            guest.export.file.permit_flushes(&guest.cache);
+            guest.export.file.permit_flushes();
             assert!(!guest.is_clean());
             guest.lun.release(&record);
         })
@@ -152,7 +145,7 @@ fn a_flush_after_overwrites_waits_for_no_record() {
 #[test]
 fn a_commit_waits_for_a_read_only_if_it_frees_blocks() {
     with_guest(async |guest, _| {
-        let read = guest.export.file.map_direct(&guest.cache, 0..B, false).await.expect("map");
+        let read = guest.export.file.permit(0..B, false).await.expect("map");
         assert!(read.is_some());
         guest.export.write(5 * EXTENT, &pattern(4096, 2)).await;
         within(&guest.env, 50, guest.flush_through_core()).await;
@@ -183,8 +176,7 @@ fn a_sector_is_overwritten_directly_and_its_neighbours_stay() {
             expected[at as usize..][..512].copy_from_slice(&pattern(512, 7));
         }
         assert_eq!(bytes(&guest.host, guest.disk).await[..8192], expected);
-        let of_snapshot =
-            guest.export.file.map_direct(&guest.cache, 2 * B..2 * B + 512, true).await;
+        let of_snapshot = guest.export.file.permit(2 * B..2 * B + 512, true).await;
         assert!(of_snapshot.expect("map").is_none());
     });
 }
@@ -200,12 +192,13 @@ fn a_guest_is_refused_on_a_copy_that_lacks_what_its_thread_has_flushed() {
             let (guest, copy) = served(&[&host], async {
                 let guest = Guest::new(&env, &lun, &host).await;
                 let mut copy = None;
+                sleep(&env, 110).await;
                 for salt in 2..5 {
                     copy = Some(Rc::new(lun.copy()));
                     guest.overwrite(0, pattern(4096, salt)).await;
                     assert!(guest.is_clean());
                     env.lun.flush().await.expect("flush");
-                    assert!(guest.cache.note_flush(env.clock.now()));
+                    assert!(guest.export.file.cache.note_flush(env.clock.now()));
                     guest.export.file.commit_times_later();
                     sleep(&env, 110).await;
                 }

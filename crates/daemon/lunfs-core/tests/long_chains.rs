@@ -82,35 +82,6 @@ fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
     });
 }
 
-#[test]
-fn zeroing_holes_changes_no_contents_and_spares_data_and_disks_with_snapshots() {
-    let (env, time) = env(256 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let v = mount(&env, "a").await;
-        then_unmount(&v, async {
-            let d = disk(&v, "d", 20 * EXTENT + 512).await;
-            put(&v, d, EXTENT + 5000, b"logged").await;
-            v.sync().await.expect("sync");
-            put(&v, d, 17 * EXTENT + 5000, b"pending").await;
-            let before = bytes(&v, d).await;
-            assert_eq!(v.data.zero_holes(d, 0..40).await, Ok(true));
-            assert_eq!(v.data.zero_holes(d, 0..40).await, Ok(false));
-            assert!(bytes(&v, d).await == before);
-            for index in 0..21 {
-                let direct = v.data.map_direct_write(d, index * EXTENT, 4096).await;
-                assert_eq!(direct.expect("a lookup").is_none(), [1, 17, 20].contains(&index));
-            }
-            v.data.fallocate(d, 0, EXTENT, Fallocate::PunchHole).await.expect("a trim");
-            v.disks.snapshot(d, b"s").await.expect("snapshot");
-            put(&v, d, EXTENT, b"above").await;
-            assert_eq!(v.data.zero_holes(d, 0..40).await, Ok(false));
-        })
-        .await;
-        check_clean(&env).await;
-    });
-}
-
 /// Each layer's inode pointed only to the next, so a thousand of them were read serially at guest
 /// start.
 #[test]

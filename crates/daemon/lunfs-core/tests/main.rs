@@ -24,6 +24,7 @@ mod disks;
 mod edge_cases;
 mod exclusive_access;
 mod faults;
+mod first_writes;
 mod flushes;
 mod forged;
 mod free_space;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::{Either, select};
 use lunfs_core::env::Env;
 use lunfs_core::{
-    CacheMiss, CachedIo, DirectEnd, DirectPermit, Fallocate, FileId, MapCache, SetAttr, Volume,
+    CachedIo, DirectEnd, DirectPermit, Fallocate, FileId, FileIo, MapCache, SetAttr, Volume,
 };
 use lunfs_format::Timestamp;
 
@@ -17,7 +17,7 @@ use crate::support::*;
 
 const B: u64 = BLOCK_SIZE;
 
-/// A guest on a disk of 20 extents. The first two blocks of the first two have durable data.
+/// A guest on a disk of 70 extents. The first two blocks of the first two have durable data.
 struct Guest {
     env: Env,
     lun: Rc<MemoryLun>,
@@ -28,7 +28,7 @@ struct Guest {
 
 impl Guest {
     async fn new(env: &Env, lun: &Rc<MemoryLun>, host: &Rc<Volume>) -> Guest {
-        let disk = disk(host, "d", 20 * EXTENT).await;
+        let disk = disk(host, "d", 70 * EXTENT).await;
         host.files.open(disk, Access::Write).await.expect("open");
         put(host, disk, 0, &pattern(8192, 1)).await;
         put(host, disk, EXTENT, &pattern(8192, 2)).await;
@@ -43,12 +43,8 @@ impl Guest {
     }
 
     async fn load(&self, at: u64, is_write: bool) {
-        let miss = CacheMiss { range: at..at + B, is_write };
-        self.host
-            .data
-            .load_cache(self.disk, &self.cache, miss, &|_| true)
-            .await
-            .expect("load_cache");
+        let miss = FileIo { range: at..at + B, is_write };
+        self.host.data.load_cache(self.disk, &self.cache, miss).await.expect("load_cache");
     }
 
     fn begin(&self, range: Range<u64>, is_write: bool) -> Option<CachedIo> {
@@ -100,17 +96,17 @@ fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
 }
 
 #[test]
-fn a_fill_covers_its_window_and_only_own_blocks_are_writable() {
+fn a_load_covers_its_region_and_only_own_blocks_are_writable() {
     with_guest(async |guest, _| {
         assert!(!guest.hits(0, false));
         guest.load(EXTENT, false).await;
-        assert!(guest.hits(0, false) && guest.hits(16 * EXTENT - B, false));
-        assert!(!guest.hits(16 * EXTENT, false) && !guest.hits(0, true));
+        assert!(guest.hits(0, false) && guest.hits(64 * EXTENT - B, false));
+        assert!(!guest.hits(64 * EXTENT, false) && !guest.hits(0, true));
         assert!(guest.begin(0..100, false).is_none(), "not whole sectors");
         let expected = [vec![0; 4096], pattern(8192, 2), vec![0; 512]].concat();
         assert_eq!(guest.read(EXTENT - B..EXTENT + 2 * B + 512).await, expected);
-        guest.load(19 * EXTENT, true).await;
-        assert!(guest.hits(20 * EXTENT - B, false) && !guest.hits(20 * EXTENT, false));
+        guest.load(69 * EXTENT, true).await;
+        assert!(guest.hits(70 * EXTENT - B, false) && !guest.hits(70 * EXTENT, false));
         assert!(guest.hits(B, true) && !guest.hits(2 * B, true));
         assert!(guest.begin(512..1024, true).is_some() && guest.begin(0..100, true).is_none());
         guest.overwrite(B, 3).await;
@@ -140,7 +136,7 @@ fn whatever_moves_blocks_or_the_lock_waits_for_cached_io_and_drops_the_map() {
         let (host, disk) = (&guest.host, guest.disk);
         let punch = host.data.fallocate(disk, EXTENT, EXTENT, Fallocate::PunchHole);
         guest.assert_recalls(false, punch).await.expect("fallocate");
-        guest.load(19 * EXTENT, false).await;
+        guest.load(69 * EXTENT, false).await;
         assert!(!guest.hits(EXTENT, false));
         guest.assert_recalls(false, other.disks.snapshot(disk, b"s")).await.expect("snapshot");
         guest.load(0, false).await;
@@ -152,7 +148,7 @@ fn whatever_moves_blocks_or_the_lock_waits_for_cached_io_and_drops_the_map() {
 fn an_fsync_waits_for_cached_io_and_keeps_the_map() {
     with_guest(async |guest, _| {
         guest.assert_recalls(true, guest.host.data.fsync(guest.disk)).await.expect("fsync");
-        guest.load(19 * EXTENT, false).await;
+        guest.load(69 * EXTENT, false).await;
         assert!(guest.hits(0, false) && !guest.hits(0, true), "the file is clean");
     });
 }
@@ -207,14 +203,6 @@ fn a_copied_write_drops_its_extent_which_is_writable_again_once_committed() {
             assert_eq!(guest.read(2 * B..3 * B).await, pattern(4096, 3));
             assert_eq!(guest.hits(2 * B, true), is_writable, "after {ms} ms more");
         }
-        let miss = CacheMiss { range: 0..B, is_write: true };
-        guest
-            .host
-            .data
-            .load_cache(guest.disk, &guest.cache, miss, &|range| range.start > 0)
-            .await
-            .expect("fill");
-        assert!(!guest.hits(0, true) && guest.hits(0, false) && guest.hits(EXTENT, true));
     });
 }
 
@@ -265,7 +253,7 @@ fn a_cache_ends_with_its_lease_and_with_a_self_fence() {
         .await;
         let write = guest.begin(0..B, true).expect("cached");
         assert!(guest.cache.begin(0..B, false, write.until).is_none());
-        a.data.end_direct(DirectPermit::Cached(write), &DirectEnd::InDoubt("it failed".into()));
+        a.data.end_direct(DirectPermit::Cached(write), DirectEnd::InDoubt("it failed".into()));
         assert!(a.stopped().is_some() && !guest.hits(0, false) && !guest.hits(0, true));
     });
 }

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use lunfs_core::env::{Env, Instant, IoFuture};
+use lunfs_core::env::{Env, Instant};
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog};
 use lunfs_core::export::{
     Admission, Attachment, BlockFile, Guest, Origin, Position, Rings, Writable,
 };
 use lunfs_core::range_lock::ClosedOwner;
-use lunfs_core::{CacheMiss, FileId, Kind, LockWaiter, RangeRequest, Volume};
+use lunfs_core::{FileId, FileIo, Kind, LockWaiter, RangeRequest, Volume};
 use lunfs_format::{Access, LockCall, RangeMode};
-use lunfs_testkit::{Daemon, MemoryMachine};
+use lunfs_testkit::MemoryMachine;
 
 use crate::support::disks::{disk, put};
 use crate::support::{block_on, env, mkfs, on_two_hosts};
@@ -100,9 +100,9 @@ fn the_destination_need_not_ask_after_cached_reads_or_with_auto_read_only() {
             for (has_cache, closes) in [(true, false), (false, true), (true, true)] {
                 activate(a, disk).await.unwrap();
                 write(a, disk, 1).await.unwrap();
-                let (cache, miss) = (Arc::default(), CacheMiss { range: 0..4096, is_write: false });
+                let (cache, miss) = (Arc::default(), FileIo { range: 0..4096, is_write: false });
                 if has_cache {
-                    a.data.load_cache(disk, &cache, miss, &|_| true).await.unwrap();
+                    a.data.load_cache(disk, &cache, miss).await.unwrap();
                 }
                 let is_cached = || cache.begin(0..4096, false, Instant(0)).is_some();
                 assert_eq!(is_cached(), has_cache);
@@ -192,23 +192,6 @@ fn a_shared_disk_has_several_writers_and_is_still_protected() {
     });
 }
 
-/// Runs no task. The clients below write only where nothing can be logged.
-struct NoTasks;
-
-impl Daemon for NoTasks {
-    fn spawn(&self, _: IoFuture<()>) {
-        unreachable!("nothing is logged");
-    }
-
-    fn reaches_next_change(&self) -> bool {
-        true
-    }
-
-    fn appended_len(&self, len: u64) -> u64 {
-        len
-    }
-}
-
 /// An export on a machine of its own.
 pub async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
     export_with_log(host, disk).await.0
@@ -217,7 +200,7 @@ pub async fn export(host: &Rc<Volume>, disk: FileId) -> BlockFile {
 pub async fn export_with_log(host: &Rc<Volume>, disk: FileId) -> (BlockFile, Rc<RedoLog>) {
     let machine = MemoryMachine::new([host.me().slot.0 as u8; 16], 1 << 20);
     machine.processes.borrow_mut().extend([1, 2]);
-    let machine = machine.seen_by(Rc::new(NoTasks));
+    let machine = machine.seen_by(Rc::new(()));
     let location = LogLocation { machine: Rc::clone(&machine), path: "log".into() };
     let log = Rc::new(RedoLog::new(location));
     let writable = Writable { redo_log: Rc::clone(&log), writer_lock: Some(1) };

@@ -1,46 +1,58 @@
 //! Redo logs on a machine in memory. Dropping a log stands for the death of its daemon.
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{Either, select};
+use lunfs_core::LogEntry;
 use lunfs_core::env::{Bytes, Instant};
 use lunfs_core::export::machine::{Client, Machine, Open};
 use lunfs_core::export::redo_log::{Change, LogLocation, RedoLog, had_another_file, sweep};
-use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_format::{Holder, Incarnation, SlotNo};
-use lunfs_testkit::MemoryMachine;
-
-use crate::support;
-use crate::support::exports::Tasks;
+use lunfs_testkit::{Daemon, MemoryMachine};
 
 const GUEST: Client = client(7, 700);
 const OTHER: Client = client(7, 701);
 /// The only client whose process runs.
 const LIVING: Client = client(8, 800);
 const INCARNATION: Holder = Holder { slot: SlotNo(3), incarnation: Incarnation(5) };
-/// Sizes of a half, and of an entry without its data.
-const HALF: u64 = 4 << 20;
-const ENTRY: usize = 40;
+/// The data of each of the four segments.
+const SEGMENT: u64 = 2 << 20;
 const START: Instant = Instant(0);
 
 const fn client(pid: u64, start: u64) -> Client {
     Client { pid, start, socket: 1 }
 }
 
+/// The daemons die after this many further changes, and get no memory while it is full.
+struct Faults {
+    changes_left: Cell<u64>,
+    is_full: Cell<bool>,
+}
+
+impl Daemon for Faults {
+    fn reaches_next_change(&self) -> bool {
+        self.changes_left.replace(self.changes_left.get().saturating_sub(1)) > 0
+    }
+
+    fn has_memory(&self) -> bool {
+        !self.is_full.get()
+    }
+}
+
 struct LogDir {
     machine: Rc<dyn Machine>,
-    tasks: Rc<Tasks>,
+    faults: Rc<Faults>,
 }
 
 impl LogDir {
     fn new() -> LogDir {
-        let (machine, tasks) = (MemoryMachine::new([9; 16], HALF), Rc::<Tasks>::default());
+        let machine = MemoryMachine::new([9; 16], SEGMENT);
+        let faults = Rc::new(Faults { changes_left: u64::MAX.into(), is_full: false.into() });
         machine.processes.borrow_mut().insert(LIVING.pid);
-        LogDir { machine: machine.seen_by(Rc::<Tasks>::clone(&tasks)), tasks }
+        LogDir { machine: machine.seen_by(Rc::<Faults>::clone(&faults)), faults }
     }
 
     fn daemon_of(&self, name: &str) -> Rc<RedoLog> {
@@ -62,20 +74,19 @@ impl LogDir {
         self.machine.logs().contains(&name.into())
     }
 
-    /// Writes the queued entries.
-    fn append(&self) {
-        while !self.tasks.waiting.borrow().is_empty() {
-            self.tasks.step();
-        }
+    /// Takes the log over and arms it, as the first change of a client does.
+    fn begin(&self, log: &RedoLog, change: &Change) -> io::Result<Option<LogEntry>> {
+        log.take_over()?;
+        log.arm(u64::MAX);
+        log.begin(change)
     }
 
-    fn begin(&self, log: &Rc<RedoLog>, change: &Change) -> io::Result<Option<u64>> {
-        log.begin(change).inspect(|_| self.append())
+    fn entry(&self, log: &RedoLog, change: &Change) -> LogEntry {
+        self.begin(log, change).ok().flatten().expect("there is room")
     }
 
-    fn write(&self, log: &Rc<RedoLog>, at: u64, bytes: &[u8]) {
-        let sequence = self.begin(log, &change(at, bytes)).ok().flatten().expect("there is room");
-        log.end(sequence, true);
+    fn write(&self, log: &RedoLog, at: u64, bytes: &[u8]) {
+        assert!(self.entry(log, &change(at, bytes)).publish());
     }
 }
 
@@ -84,7 +95,7 @@ fn change(at: u64, bytes: &[u8]) -> Change {
 }
 
 fn flush(log: &RedoLog) {
-    log.flushed(log.start_flush(START), None);
+    log.flushed(log.start_flush(), None);
 }
 
 /// The offsets of the changes that the next daemon would replay for this client.
@@ -109,14 +120,14 @@ fn unflushed_changes_are_replayed_only_for_their_client() {
     let dir = LogDir::new();
     let first = dir.serving();
     dir.write(&first, 4096, b"flushed");
-    let in_flight = dir.begin(&first, &change(0, b"begun")).unwrap().unwrap();
-    let upto = first.start_flush(START);
+    let in_flight = dir.entry(&first, &change(0, b"begun"));
+    let upto = first.start_flush();
     // It completes during the flush, which therefore may not cover it.
-    first.end(in_flight, true);
+    assert!(in_flight.publish());
     dir.write(&first, 8192, b"accepted");
     first.flushed(upto, None);
     let zeroed = Change::Zero { at: 1 << 40, len: 1 << 30, allocate: true };
-    first.end(dir.begin(&first, &zeroed).unwrap().unwrap(), true);
+    assert!(dir.entry(&first, &zeroed).publish());
     drop(first);
 
     let second = dir.daemon();
@@ -146,23 +157,22 @@ fn write_by_another_client_discards_the_dead_log() {
 }
 
 #[test]
-fn half_is_reused_only_when_durable() {
+fn a_segment_is_reused_only_when_its_entries_are_durable() {
     let dir = LogDir::new();
     let log = dir.serving();
     let large = vec![3; 1 << 20];
-    let whole = HALF / large.len() as u64 - 1;
-    for n in 0..2 * whole {
-        dir.write(&log, n, &large);
-    }
-    let more = change(0, &large);
-    assert_eq!(dir.begin(&log, &more).unwrap(), None);
+    (0..3).for_each(|n| dir.write(&log, n, &large));
+    let first_three = log.start_flush();
+    (3..8).for_each(|n| dir.write(&log, n, &large));
+    assert!(dir.begin(&log, &change(0, b"more")).unwrap().is_none());
+    log.flushed(first_three, None);
+    (8..10).for_each(|n| dir.write(&log, n, &large));
+    assert!(dir.begin(&log, &change(0, b"more")).unwrap().is_none(), "the second has entry 3");
+    assert_eq!(offsets_now(&dir), Vec::from_iter(3..10));
     flush(&log);
     assert!(!log.divert_direct_write(0, 1 << 20), "the map has all of it");
-    for n in 100..103 {
-        dir.write(&log, n, &large);
-    }
-    drop(log);
-    assert_eq!(replayed_offsets(&dir, GUEST), [100, 101, 102]);
+    dir.write(&log, 4096, b"small");
+    assert_eq!(offsets_now(&dir), [4096]);
 }
 
 /// A flush covered nothing because the oldest change was in flight. After that change completed, a
@@ -173,16 +183,16 @@ fn full_log_flushes_changes_that_completed_during_the_last_flush() {
     let log = dir.serving();
     let large = vec![3; 1 << 20];
     let oldest = dir.begin(&log, &change(0, &large)).unwrap().expect("there is room");
-    for n in 2..2 * (HALF >> 20) - 1 {
+    for n in 1..8 {
         dir.write(&log, n, &large);
     }
-    let upto = log.start_flush(START);
-    log.end(oldest, true);
+    let upto = log.start_flush();
+    assert!(oldest.publish());
     log.flushed(upto, None);
-    assert_eq!(dir.begin(&log, &change(0, &large)).unwrap(), None);
+    assert!(dir.begin(&log, &change(0, &large)).unwrap().is_none());
     assert!(log.has_unflushed());
     flush(&log);
-    assert!(dir.begin(&log, &change(0, &large)).unwrap().is_some() && !log.has_unflushed());
+    assert!(!log.has_unflushed() && dir.begin(&log, &change(0, &large)).unwrap().is_some());
 }
 
 /// A daemon in a container cannot see the VM's process. The next daemon could not match the log to
@@ -198,126 +208,44 @@ fn unidentifiable_client_disables_logging() {
     assert!(dir.begin(&log, &accepted).unwrap().is_some());
 }
 
-/// Guest data that resembled an entry ended up directly after a real one and was replayed. That let
-/// an unprivileged guest user write anywhere on the disk.
 #[test]
-fn guest_data_cannot_forge_an_entry() {
+fn entries_without_data_fill_a_log_too() {
     let dir = LogDir::new();
-    let log = dir.serving();
-    dir.write(&log, 0, b"some");
-    let forged = [4, 0, 1 << 20, 8, 0, 4].map(u64::to_le_bytes).concat();
-    dir.write(&log, 4096, &forged);
-    flush(&log);
-    // This entry ends where the forged one starts.
-    dir.write(&log, 8192, &[5; 4 + 32]);
-    drop(log);
-    assert_eq!(replayed_offsets(&dir, GUEST), [8192]);
-}
-
-fn queue(log: &Rc<RedoLog>, at: u64, bytes: &[u8]) -> u64 {
-    log.begin(&change(at, bytes)).ok().flatten().expect("there is room")
-}
-
-#[test]
-fn a_change_waits_for_its_entry_and_a_flush_keeps_its_place() {
-    let dir = LogDir::new();
-    let log = dir.serving();
-    dir.write(&log, 0, &[1; 2 << 20]);
-    let queued = [queue(&log, 1, &[2; 1 << 20]), queue(&log, 2, b"small")];
-    let outcomes = || queued.map(|sequence| log.wait_until_appended(sequence).now_or_never());
-    assert!(log.divert_direct_write(0, 4096));
-    flush(&log);
-    assert_eq!(outcomes(), [None; 2]);
-    dir.append();
-    assert_eq!(outcomes(), [Some(true); 2]);
-    drop(log);
-    assert_eq!(replayed_offsets(&dir, GUEST), [1, 2]);
-}
-
-#[test]
-fn a_long_queue_is_appended_in_order_across_both_halves() {
-    let dir = LogDir::new();
-    let log = dir.serving();
-    for n in 0..1000 {
-        queue(&log, n, &vec![3; if n < 900 { 10 } else { 70_000 }]);
+    let (log, mut count) = (dir.serving(), 0);
+    let trim = |at| Change::Zero { at, len: 1, allocate: false };
+    while dir.begin(&log, &trim(count)).unwrap().is_some_and(LogEntry::publish) {
+        count += 1;
     }
-    dir.append();
-    drop(log);
-    assert_eq!(replayed_offsets(&dir, GUEST), Vec::from_iter(0..1000));
+    assert_eq!((count, offsets_now(&dir)), (4 * SEGMENT / 4096, Vec::from_iter(0..count)));
 }
 
 #[test]
-fn a_change_that_the_volume_has_is_acknowledged_only_with_its_entry() {
-    let (dir, (env, time)) = (LogDir::new(), support::env(1 << 30));
-    support::block_on(&time, async {
-        support::mkfs(&env).await;
-        let volume = support::mount(&env, "a").await;
-        support::then_unmount(&volume, async {
-            let (id, log) = (support::disks::disk(&volume, "d", 1 << 20).await, dir.daemon());
-            let writable = Some(Writable { redo_log: Rc::clone(&log), writer_lock: Some(1) });
-            let file = BlockFile::open(&volume, &dir.machine, id, writable).await.unwrap();
-            file.enter(Some(GUEST), Attachment::Client).await.unwrap();
-            support::disks::put(&volume, id, 0, &[7; 4096]).await;
-            let mut zeroing = file.zero(0, 4096, false);
-            let second = env.clock.sleep(Duration::from_secs(1));
-            assert!(matches!(select(&mut zeroing, second).await, Either::Right(_)));
-            assert_eq!(volume.data.read(id, 0, 1).await.unwrap(), [0], "the volume has it");
-            dir.append();
-            zeroing.await.unwrap();
-            assert!(log.has_unflushed(), "it was not flushed instead");
-            file.exit(Some(GUEST)).await;
-        })
-        .await;
-    });
-}
-
-/// Recovery stops at a torn entry, so later entries of its half would be acknowledged and lost.
-#[test]
-fn no_entry_counts_as_logged_behind_one_that_could_not_be_written() {
+fn a_change_that_gets_no_memory_leaves_the_other_entries_valid() {
     let dir = LogDir::new();
     let log = dir.serving();
-    let is_logged = |sequence| log.wait_until_appended(sequence).now_or_never().unwrap();
-    let before = dir.begin(&log, &change(0, b"accepted")).unwrap().unwrap();
-    let mut failed = vec![queue(&log, 1, &[1; 1 << 20]), queue(&log, 2, b"next batch")];
-    dir.tasks.fails_next_append.set(true);
-    dir.tasks.step();
-    failed.push(queue(&log, 2, b"queued meanwhile"));
-    dir.append();
-    let after = dir.begin(&log, &change(3, b"other half")).unwrap().unwrap();
-    assert!(is_logged(before) && !failed.into_iter().any(is_logged) && is_logged(after));
-    assert_eq!(offsets_now(&dir), [0, 3]);
-    (before..=after).for_each(|sequence| log.end(sequence, true));
-    flush(&log);
-    (0..6).for_each(|n| dir.write(&log, n, &[4; 1 << 20]));
-    assert_eq!(offsets_now(&dir), Vec::from_iter(0..6), "a flush makes the half usable again");
+    dir.write(&log, 0, b"accepted");
+    dir.faults.is_full.set(true);
+    assert!(dir.begin(&log, &change(1, &[1; 1 << 20])).is_err());
+    dir.write(&log, 2, b"its memory is allocated");
+    assert_eq!(offsets_now(&dir), [0, 2]);
 }
 
+/// A log as version 0.5.0 leaves it, with a durable, a failed, a valid and a torn entry.
 #[test]
-fn the_entries_of_a_rewound_half_do_not_count() {
+fn the_log_of_an_older_daemon_is_replayed() {
     let dir = LogDir::new();
-    let log = dir.serving();
-    while let Some(sequence) = dir.begin(&log, &change(0, &[1; 1 << 20])).unwrap() {
-        log.end(sequence, true);
-    }
-    flush(&log);
-    dir.write(&log, 4096, &[2; 1 << 20]);
-    assert_eq!(offsets_now(&dir), [4096]);
-}
-
-/// When a half was exactly full, the next entry overlapped the first of the other half, and all
-/// later acknowledged writes were lost.
-#[test]
-fn a_half_may_be_full_to_the_last_byte() {
-    let dir = LogDir::new();
-    let log = dir.serving();
-    let large = vec![3; (1 << 20) - ENTRY];
-    for n in 0..4 {
-        dir.write(&log, n, &large);
-    }
-    dir.write(&log, 4, b"small");
-    dir.write(&log, 5, &large);
-    drop(log);
-    assert_eq!(replayed_offsets(&dir, GUEST), (0..6).collect::<Vec<_>>());
+    drop(dir.serving());
+    let file = dir.machine.open_log(Path::new("f"), Open::Locked).unwrap().unwrap();
+    let seal = u64::from_le_bytes([9; 8]);
+    let entry = |sequence: u64, kind: u64, at: u64| {
+        let fields = [sequence ^ seal, kind, at, 4].map(u64::to_le_bytes);
+        [fields.as_flattened(), b"data", &fields[0]].concat()
+    };
+    let entries = [entry(1, 0, 100), entry(2, 1 << 8, 200), entry(3, 0, 300), entry(4, 0, 400)];
+    file.write(4096, entries.concat().split_last().unwrap().1).unwrap();
+    file.write(8, &2u64.to_le_bytes()).unwrap();
+    drop(file);
+    assert_eq!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().changes, [change(300, b"data")]);
 }
 
 /// A write had failed on a full volume. The next daemon kept replaying it, so the VM could neither
@@ -329,7 +257,7 @@ fn failed_change_is_not_replayed() {
     dir.write(&log, 0, b"accepted");
     let failed = dir.begin(&log, &change(4096, b"refused")).unwrap().unwrap();
     dir.write(&log, 8192, b"accepted");
-    log.end(failed, false);
+    drop(failed);
     drop(log);
     assert_eq!(replayed_offsets(&dir, GUEST), [0, 8192]);
 }
@@ -475,32 +403,31 @@ fn client_is_bound_to_its_file_until_it_disconnects() {
 }
 
 #[test]
-fn torn_entry_is_not_replayed() {
-    let dir = LogDir::new();
-    let log = dir.serving();
-    dir.write(&log, 0, &[1; 5000]);
-    dir.write(&log, 8192, &[2; 5000]);
-    drop(log);
-    let truncate = |len| dir.machine.open_log(Path::new("f"), Open::Locked)?.unwrap().truncate(len);
-    truncate(4096 + 2 * (5000 + ENTRY as u64) - 1).unwrap();
-    assert_eq!(replayed_offsets(&dir, GUEST), [0]);
-    truncate(20).unwrap();
-    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
+fn a_death_at_any_step_leaves_whole_entries_that_are_not_durable() {
+    let [old, new] = [change(0, &[1; 5000]), change(8192, &[2; 6000])];
+    let mut seen = Vec::new();
+    for changes in 0..8 {
+        let dir = LogDir::new();
+        let log = dir.serving();
+        assert!(dir.entry(&log, &old).publish());
+        dir.faults.changes_left.set(changes);
+        flush(&log);
+        assert!(log.begin(&new).unwrap().unwrap().publish(), "in the memory of the old one");
+        drop(log);
+        seen.push(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().changes);
+    }
+    seen.dedup();
+    assert_eq!(seen, [vec![old], vec![], vec![new]]);
 }
 
 #[test]
 fn clean_shutdown_leaves_no_log() {
-    let clock = lunfs_testkit::Time::begin();
     let dir = LogDir::new();
     let log = dir.serving();
     dir.write(&log, 0, b"accepted");
-    assert!(
-        !log.divert_direct_write(1 << 40, 4096) && !log.is_flush_due(&clock),
-        "no write was diverted"
-    );
-    assert!(log.divert_direct_write(4096, 4096) && log.is_flush_due(&clock));
+    assert!(!log.divert_direct_write(1 << 40, 4096) && log.divert_direct_write(4096, 4096));
     let all = Change::Zero { at: 0, len: 1 << 44, allocate: false };
-    log.end(dir.begin(&log, &all).unwrap().unwrap(), true);
+    assert!(dir.entry(&log, &all).publish());
     assert!(log.divert_direct_write(1 << 40, 4096));
     log.close();
     assert!(dir.has("f"), "it is unflushed");
@@ -514,13 +441,12 @@ fn clean_shutdown_leaves_no_log() {
 
 /// The requests of an export that was ended by force may outlast the unmount.
 #[test]
-fn a_discarded_log_stays_open_for_changes_in_flight() {
+fn a_change_that_outlasts_its_log_does_not_count_as_logged() {
     let dir = LogDir::new();
     let log = dir.serving();
-    let sequence = queue(&log, 0, b"late");
+    let entry = dir.entry(&log, &change(0, b"late"));
     log.forget();
-    dir.append();
-    log.end(sequence, false);
+    assert!(!entry.publish());
     drop(log);
     assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
 }

@@ -8,11 +8,11 @@ use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::export::Refusal;
 use lunfs_core::export::machine::Open;
-use lunfs_core::{Access, Fallocate, FileId, Kind, MapCache, SetAttr, Volume};
+use lunfs_core::{Access, Fallocate, FileId, Kind, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
 use crate::support::disks::{EXTENT, bytes, disk, put, resize};
-use crate::support::exports::{Export, LOG, Tasks, machine};
+use crate::support::exports::{Export, LOG, machine};
 use crate::support::{self, Fault, MemoryLun, mount, served, sleep, then_unmount};
 
 const BLOCK: usize = 4096;
@@ -255,7 +255,7 @@ fn a_new_writer_refuses_the_guest_although_its_host_has_written_beside_it_before
     }
 }
 
-/// The daemon died before it marked the entry as failed. The file grew, and the replay wrote there.
+/// The daemon died before the write failed. The file grew, and the replay wrote there.
 #[test]
 fn a_write_beyond_the_end_is_never_replayed() {
     for subject in [PlainFile, Disk] {
@@ -263,7 +263,7 @@ fn a_write_beyond_the_end_is_never_replayed() {
             let shrink = async |export: &Export| {
                 resize(&export.file.volume, site.id, BLOCK as u64).await;
                 export.write(0, &[3; BLOCK]).await;
-                export.write_until_logged(BLOCK as u64, &[3; BLOCK]);
+                export.abandon_write(BLOCK as u64, &[3; BLOCK]);
             };
             site.guest_writes(false, Crash, shrink).await;
             match subject {
@@ -487,13 +487,13 @@ fn no_flush_bypasses_the_core_until_the_failure_of_an_earlier_one_is_delivered()
         site.guest_writes(false, Crash, async |_| site.machine.failed_flushes.set(1)).await;
         let work = async |export: &Export| {
             assert!(export.admits(GUEST).await);
-            let (cache, mut are_clean) = (std::sync::Arc::<MapCache>::default(), Vec::new());
+            let mut are_clean = Vec::new();
             for pause in [0, 0, 5_000] {
                 sleep(&site.env, pause).await;
                 export.write(0, &[1; BLOCK]).await;
                 drop(export.file.flush_for_client().await);
-                export.file.permit_flushes(&cache);
-                are_clean.push(cache.is_clean(site.env.clock.now()));
+                export.file.permit_flushes();
+                are_clean.push(export.file.cache.is_clean(site.env.clock.now()));
             }
             are_clean
         };
@@ -534,8 +534,7 @@ fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
 fn overwrites_of_a_shared_disk_are_direct() {
     with_site(SharedDisk, async |site| {
         let overwrite = async |export: &Export| {
-            let cache = std::sync::Arc::<MapCache>::default();
-            assert!(export.file.map_direct(&cache, 0..4096, true).await.expect("map").is_some());
+            assert!(export.file.permit(0..4096, true).await.expect("map").is_some());
         };
         site.guest_writes(true, Restart, overwrite).await;
     });
@@ -556,8 +555,7 @@ fn the_log_of_an_older_daemon_is_replayed_unless_a_client_has_written_since() {
         with_site(PlainFile, async |site| {
             site.guest_writes(false, Crash, async |_| {}).await;
             site.other.files.remove_xattr(site.id, b"trusted.lunfs-clients").await.expect("listed");
-            let log =
-                site.machine.seen_by(Rc::<Tasks>::default()).open_log(Path::new(LOG), Open::Locked);
+            let log = site.machine.seen_by(Rc::new(())).open_log(Path::new(LOG), Open::Locked);
             // The field of the header that says that there is a listing.
             log.unwrap().unwrap().write(8 * (4 + 2 * 62), &[0; 8]).unwrap();
             let export = Export::new(&site.other, &site.machine, site.id, true).await;

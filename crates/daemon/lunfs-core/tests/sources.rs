@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{
-    CacheMiss, DiskVersion, Fallocate, FileId, Interrupt, Kind, MapCache, Seek, SourceMode, Volume,
+    DiskVersion, Fallocate, FileId, FileIo, Interrupt, Kind, MapCache, Seek, SourceMode, Volume,
 };
 use lunfs_format::xattr::BOOT_XATTR;
 
@@ -128,7 +128,7 @@ fn no_map_for_direct_io_has_an_absent_block() {
         let (d, data) = (site.create(SourceMode::Filling).await, &site.a.data);
         let (cache, now) = (Arc::<MapCache>::default(), || site.env.clock.now());
         for has_arrived in [false, true] {
-            data.load_cache(d, &cache, CacheMiss { range: 0..4096, is_write: false }, &|_| true)
+            data.load_cache(d, &cache, FileIo { range: 0..4096, is_write: false })
                 .await
                 .expect("a cache");
             assert_eq!(cache.begin(0..4096, false, now()).is_some(), has_arrived);

@@ -131,3 +131,27 @@ fn a_thick_disk_does_not_grow_beyond_the_free_space() {
         assert_eq!(a.files.getattr(d).await, before);
     });
 }
+
+/// The host that had freed the space gave up two groups in each quarter of a second.
+#[test]
+fn a_thick_disk_takes_the_groups_that_another_host_has_freed_in_a_few_requests() {
+    let (env, time) = env(1024 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        on_two_hosts(&env, async |a, b| {
+            let allocate = async |host: &Volume, name| {
+                let thick = disk(host, name, 0).await;
+                host.files.set_flag(thick, THICK_XATTR, true).await.expect("set_flag");
+                host.disks.resize_disk(thick, 800 * MIB).await.expect("resize_disk");
+            };
+            allocate(a, "old").await;
+            a.dirs.unlink(a.root(), b"old").await.expect("unlink");
+            sleep(&env, 5_000).await;
+            let before = a.counters().rings_served;
+            allocate(b, "new").await;
+            let requests = a.counters().rings_served - before;
+            assert!(requests <= 10, "{requests} for 200 groups");
+        })
+        .await;
+    });
+}

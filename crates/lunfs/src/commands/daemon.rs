@@ -232,7 +232,7 @@ async fn serve(options: &Options) -> Result<MountExit> {
     if !kernel.discards {
         volume.store.unmap_only_on_request();
     }
-    volume.data.zeroes_ahead.set(kernel.offload);
+    volume.data.has_offload_option.set(kernel.offload);
     kernel.map_cache.inspect(|bytes| volume.data.map_budget().set_limit(*bytes));
     let flags = previous_flags.unwrap_or(kernel.flags);
     let fuse = FuseOptions {

@@ -165,7 +165,7 @@ fn print_space(mount: &MountState, counters: Option<&Counters>) {
             .map(|blocks| format!("{} since the mount", size(blocks))),
     );
     if mount.offload == Some(true) {
-        outln!("{:14}the storage zeroes ahead of guests that fill their disks", "offload");
+        outln!("{:14}this mount option has no effect", "offload");
     }
     if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");

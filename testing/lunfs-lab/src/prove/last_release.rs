@@ -110,6 +110,7 @@ holds "$there/restored" 3 6
 "#;
 
 /// `$old` is replaced by `$new` under a guest, whose unflushed write `dd` has partly overwritten.
+/// With `$back`, that returns after a further write.
 const UPGRADE: &str = r#"
 trap './lunfs unmount --force --deadline 1s upgraded' EXIT
 mkdir upgraded && cp --remove-destination "$old" lunfs
@@ -126,6 +127,14 @@ cp --remove-destination "$new" lunfs
 ./lunfs restart upgraded
 guest 'read -q -P 0 0 4k'
 guest 'read -q -P 1 4k 4k'
+if [ -n "${back-}" ]; then
+    guest 'write -q -P 2 1M 8k'
+    guest 'write -q -P 3 2M 8k'
+    cp --remove-destination "$old" lunfs
+    ./lunfs restart upgraded
+    guest 'read -q -P 2 1M 8k'
+    guest 'read -q -P 3 2M 8k'
+fi
 echo quit >&"${COPROC[1]}"
 wait
 "#;
@@ -166,11 +175,11 @@ pub fn run(params: &Params) -> Result<Measurement> {
             files += kill_and_recover(one, other, number, params.seed)
                 .with_context(|| format!("{} is killed", one.name))?;
         }
-        replayed += swap_under_guest([a, b], protocol, params.seed).context(protocol)?;
+        let [old, new] = if formatter == 0 { [a, b] } else { [b, a] };
+        replayed += swap_under_guest([old, new], protocol, params.seed).context(protocol)?;
         for version in &versions {
             version.world.check().context(version.name)?;
         }
-        let [old, new] = if formatter == 0 { [a, b] } else { [b, a] };
         upgrade(old, new).context("the upgrade")?;
         versions.into_iter().for_each(|version| version.world.done());
     }
@@ -178,7 +187,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     Ok(Measurement {
         measured: format!(
             "with {}: {files} durable files verified across versions; {replayed} unflushed changes \
-             of guests replayed by the other version",
+             of guests replayed by today's",
             LAST.version
         ),
         bound: "every command works, no data is lost, both checks are clean".into(),
@@ -189,6 +198,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
 /// Runs [`UPGRADE`] on the volume of `new`.
 fn replace_daemon(old: &Released, new: &World) -> Result<()> {
     let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
+    bash.envs((*old == LAST).then_some(("back", "1")));
     bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
     shell::output(bash.current_dir(new.path(""))).map(drop)
 }
@@ -265,42 +275,61 @@ fn wait_for_operations(workload: &mut Workload) -> Result<()> {
     .map(drop)
 }
 
-/// Kills the daemon under a guest that rarely flushes and reads every write back, and exports its
-/// disk from the other version, until each has replayed the other's redo log. Returns the number of
-/// replayed changes.
-fn swap_under_guest(versions: [&Version; 2], protocol: &'static str, seed: u64) -> Result<u64> {
-    let [first, second] = versions;
-    let boot = vm::boot_images(&first.world, &[])?;
-    let mut host = first.mount()?;
-    let (attachment, log) = (Attachment::Export(protocol), first.world.path("logs/console"));
+/// Swaps the versions under a guest that rarely flushes and reads every write back. The old daemon
+/// is killed until the new one has replayed its redo log, and the new one ends in order. At last
+/// that is killed too, and the old one must refuse the guest (R47). Returns the replayed changes.
+fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64) -> Result<u64> {
+    let boot = vm::boot_images(&old.world, &[])?;
+    let mut host = old.mount()?;
+    let (attachment, log) = (Attachment::Export(protocol), old.world.path("logs/console"));
     let mut disk = Disk { file: host.point.join("guest"), attachment, log };
-    shell::output(first.world.lunfs(["disk", "create", "--size=512M"]).arg(&disk.file))?;
-    disk.export(&first.world)?;
+    shell::output(old.world.lunfs(["disk", "create", "--size=512M"]).arg(&disk.file))?;
+    disk.export(&old.world)?;
     let mut vm =
         Vm::start(&boot, &disk, &host, &format!("--layout raw --seed {seed} write-blocks"))?;
     vm.wait_for_line("disk of", BOOT_LIMIT)?;
     workers::wait_for_steps(&mut vm, 20)?;
-    let mut replayed = [0; 2];
+    let mut serve = |version: &Version| -> Result<Host> {
+        let host = version.mount()?;
+        disk.file = host.point.join("guest");
+        disk.export(&version.world).map(|()| host)
+    };
+    let mut replayed = 0;
     for _ in 0..LAPS_MAX {
-        for (sum, (from, to)) in replayed.iter_mut().zip([(first, second), (second, first)]) {
-            kill_daemon::kill_and_clear(&from.world, &mut host)?;
-            host = to.mount()?;
-            disk.file = host.point.join("guest");
-            disk.export(&to.world)?;
-            workers::wait_for_steps(&mut vm, 20).with_context(|| format!("on {}", to.name))?;
-            let count = replayed_changes(&host)?;
-            println!("{protocol}: {} replayed {count} changes of {}", to.name, from.name);
-            *sum += count;
-        }
-        if !replayed.contains(&0) {
+        kill_daemon::kill_and_clear(&old.world, &mut host)?;
+        host = serve(new)?;
+        workers::wait_for_steps(&mut vm, 20).context("on the new version")?;
+        replayed = replayed_changes(&host)?;
+        if replayed > 0 {
             break;
         }
+        end_under_guest(new, host)?;
+        host = serve(old)?;
+        workers::wait_for_steps(&mut vm, 20).context("on the old version")?;
     }
+    ensure!(replayed > 0, "the new version has never logged the replay of a redo log");
+
+    kill_daemon::kill_and_clear(&new.world, &mut host)?;
+    host = serve(old)?;
+    let has_refused = || Ok(fs::read_to_string(&host.log)?.contains("another writer has used"));
+    wait_until("the refusal", has_refused)?;
+    end_under_guest(old, host)?;
+    host = serve(new)?;
+    workers::wait_for_steps(&mut vm, 20).context("after its refusal by the old version")?;
+    end_under_guest(new, host)?;
+    host = serve(old)?;
+    workers::wait_for_steps(&mut vm, 20).context("back on the old version")?;
+
     println!("{protocol}: the guest has read back {} writes", workers::stop(vm)?);
-    ensure!(!replayed.contains(&0), "a version has never logged the replay of a redo log");
-    disk.unexport(&first.world)?;
-    first.world.unmount(host)?;
-    Ok(replayed.iter().sum())
+    disk.unexport(&old.world)?;
+    old.world.unmount(host)?;
+    Ok(replayed)
+}
+
+fn end_under_guest(version: &Version, mut host: Host) -> Result<()> {
+    shell::output(version.world.lunfs(["unmount", "--force"]).arg(&host.point))?;
+    host.leader.wait()?;
+    Ok(())
 }
 
 /// Released versions have this number only in the text of their log.

@@ -420,7 +420,6 @@ mod tests {
 
     /// Operations of `Volume` that change no file, or that every case contains, as a takeover.
     /// Those that need a source are crashed by the simulator, and by the core's `tests/sources.rs`.
-    /// `zero_holes` changes no contents, and ends like `offload`.
     /// `mend` is crashed by the core's `tests/mending.rs`.
     const OTHERS: &[&str] = &[
         "archive",
@@ -434,7 +433,6 @@ mod tests {
         "give_up_source",
         "redescribe",
         "serve_sources",
-        "zero_holes",
         "source_of",
         "start_fill",
         "begin_uncached_writes",

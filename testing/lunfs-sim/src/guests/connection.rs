@@ -1,16 +1,15 @@
 //! The requests of an admitted guest. An NBD client's run on the core thread. Any other
-//! guest first tries direct I/O with a map cache of its own, as its thread does.
+//! guest first tries direct I/O, as its thread does.
 
 use std::cell::Cell;
 use std::ops::Range;
-use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join, join_all};
 use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{CacheMiss, CachedIo, DirectPermit, Error, Kind, MapCache, Result, Route};
+use lunfs_core::{CachedIo, DirectPermit, Kind, Result};
 
 use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
@@ -26,7 +25,6 @@ pub(super) struct Connection<'a> {
     log: &'a RedoLog,
     vm: &'a Vm,
     lun: HostLun,
-    cache: Arc<MapCache>,
     /// Requests until it disconnects.
     left: Cell<u64>,
     /// The waiting guests that it was admitted beside.
@@ -38,11 +36,11 @@ impl<'a> Connection<'a> {
         let Export { world, owner, rng, .. } = export;
         let lun = HostLun::new(&world.lun, *owner, world.clock(vm.host));
         let requests = if export.options.needs_machines() { 15 } else { 80 };
-        let (cache, left) = (Arc::default(), Cell::new(rng.around(requests)));
+        let left = Cell::new(rng.around(requests));
         let others = export.disk.others(vm).into_iter();
         let beside =
             others.filter(|other| export.is_beside(vm, other)).map(|other| other.client).collect();
-        Connection { export, file, log, vm, lun, cache, left, beside }
+        Connection { export, file, log, vm, lun, left, beside }
     }
 
     /// Returns when the guest disconnects, or the daemon is about to unmount.
@@ -68,7 +66,7 @@ impl<'a> Connection<'a> {
         let (rng, range) = (&self.export.rng, self.export.draw_range());
         if self.has_thread() && rng.percent(30) {
             // As at the end of another request's flush, which may come at any time.
-            self.file.permit_flushes(&self.cache);
+            self.file.permit_flushes();
         }
         if rng.percent(self.export.options.flushes) {
             return self.flush().await;
@@ -81,17 +79,6 @@ impl<'a> Connection<'a> {
         }
         if rng.percent(1) && self.file.is_disk {
             return self.scatter().await;
-        }
-        if rng.percent(2) {
-            // The disk is too small for a stream.
-            let zeroing = self.file.volume.data.zero_holes(self.file.id, 0..8);
-            // The array may refuse an offload. The blocks then stay holes.
-            let unless_refused =
-                |e: Error| if e.kind == Kind::Unsupported { Ok(false) } else { Err(e) };
-            self.export
-                .attempt("zeroing ahead", async { zeroing.await.or_else(unless_refused) })
-                .await;
-            return;
         }
         let start = range.start / EXTENT * EXTENT;
         let (range, kind) = match rng.below(100) {
@@ -155,27 +142,32 @@ impl<'a> Connection<'a> {
     }
 
     async fn write(&self, range: &Range<u64>, mut data: Vec<u8>) -> Result<()> {
+        let (Export { world, rng, .. }, file) = (self.export, self.file);
         let permit = self.permit(range, true).await?;
         let lun = (permit.is_some() || !self.qualifies(range)).then_some(&self.lun);
         if let Some(permit) = permit {
-            let has_missed = matches!(permit, DirectPermit::Mapped(_));
-            let unwritten = self.file.volume.data.write_direct(&self.lun, permit, data).await?;
-            if has_missed {
-                self.file
-                    .load_cache(&self.cache, CacheMiss { range: range.clone(), is_write: true })
-                    .await;
-            }
-            let Some(unwritten) = unwritten else { return self.count_write(true) };
+            let is_logged = matches!(&permit, DirectPermit::Cached(write) if write.needs_entry());
+            let is_due = is_logged && file.cache.begin_replenishing();
+            let writing = async {
+                // A thread may be slow to submit it, and its blocks must stay until then.
+                if rng.percent(10) {
+                    world.executor.sleep(rng.below(20 * MILLISECOND)).await;
+                }
+                file.volume.data.write_direct(&self.lun, permit, data).await
+            };
+            let replenishing = OptionFuture::from(is_due.then(|| file.replenish()));
+            let (unwritten, _) = join(writing, replenishing).await;
+            let Some(unwritten) = unwritten? else {
+                world.count(|stats| match is_logged {
+                    true => stats.guest_writes_logged += 1,
+                    false => stats.guest_overwrites += 1,
+                });
+                return Ok(());
+            };
             data = unwritten;
         }
-        self.count_write(self.file.write(lun, range.start, data).await?)
-    }
-
-    fn count_write(&self, is_direct: bool) -> Result<()> {
-        self.export.world.count(|stats| match is_direct {
-            true => stats.guest_overwrites += 1,
-            false => stats.guest_writes_logged += 1,
-        });
+        file.write(lun, range.start, data).await?;
+        world.count(|stats| stats.guest_writes_on_core += 1);
         Ok(())
     }
 
@@ -190,15 +182,10 @@ impl<'a> Connection<'a> {
 
     /// The permit of a guest thread. `None`: the core thread executes the request.
     async fn permit(&self, range: &Range<u64>, is_write: bool) -> Result<Option<DirectPermit>> {
-        let (cache, now) = (&self.cache, self.export.world.clock(self.vm.host).now());
-        if !self.qualifies(range) {
-            return Ok(None);
+        match self.qualifies(range) {
+            true => self.file.permit(range.clone(), is_write).await,
+            false => Ok(None),
         }
-        Ok(match cache.route(range.clone(), is_write, now) {
-            Route::Cached(cached) => Some(DirectPermit::Cached(cached)),
-            Route::Logged => None,
-            Route::LookUp => self.file.map_direct(cache, range.clone(), is_write).await?,
-        })
     }
 
     async fn read(&self, range: Range<u64>) {
@@ -243,7 +230,7 @@ impl<'a> Connection<'a> {
             }
             let flushed = self.file.flush_for_client().await;
             if flushed.is_ok() && self.has_thread() {
-                self.file.permit_flushes(&self.cache);
+                self.file.permit_flushes();
             }
             let has_failed = flushed.as_ref().is_err_and(|error| error.kind == Kind::Io);
             self.vm.has_failed_flush.set(self.vm.has_failed_flush.get() || has_failed);
@@ -262,13 +249,13 @@ impl<'a> Connection<'a> {
     async fn flush_beside_core(&self) -> bool {
         let (world, volume) = (&self.export.world, &self.file.volume);
         let now = world.clock(self.vm.host).now();
-        if !self.cache.is_clean(now) {
+        if !self.file.cache.is_clean(now) {
             return false;
         }
         if self.has_undelivered_failure() {
             self.export.report(43, self.vm, "flushes directly while its log has a failed flush");
         }
-        if self.cache.note_flush(now) {
+        if self.file.cache.note_flush(now) {
             self.file.commit_times_later();
         }
         world.count(|stats| stats.guest_flushes_direct += 1);

@@ -5,7 +5,6 @@ use std::future::pending;
 use std::rc::{Rc, Weak};
 
 use futures_util::future::join;
-use lunfs_core::env::IoFuture;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog, WaitingVm, sweep};
 use lunfs_core::export::{Admission, Attachment, BlockFile, Guest, Origin, Refusal, Writable};
 use lunfs_core::{Error, Kind, Volume};
@@ -19,7 +18,7 @@ use crate::lun::faults::MILLISECOND;
 use crate::rng::SeededRng;
 use crate::world::{Death, Process, World};
 
-/// The tasks and the faults of a daemon's redo log.
+/// The faults of a daemon's redo log.
 struct LogFaults {
     world: Weak<World>,
     owner: Owner,
@@ -56,26 +55,18 @@ impl LogFaults {
 }
 
 impl Daemon for LogFaults {
-    fn spawn(&self, task: IoFuture<()>) {
-        let Some(world) = self.world.upgrade() else { return };
-        let longest = *world.rng.pick(&[0, MILLISECOND / 10, 2 * MILLISECOND]);
-        let delay = world.executor.sleep(world.rng.below(longest));
-        world.executor.spawn(self.owner, async move {
-            delay.await;
-            task.await;
-        });
-    }
-
     fn reaches_next_change(&self) -> bool {
         self.is_alive() && !self.maybe_die()
     }
 
-    fn appended_len(&self, len: u64) -> u64 {
-        let is_torn = self.maybe_die() || self.hits(self.options.failed_appends).is_some();
+    fn has_published(&self) {
         if self.dies_after_append.get() {
             self.deaths.set(1_000_000);
         }
-        self.world.upgrade().filter(|_| is_torn).map_or(len, |world| world.rng.below(len))
+    }
+
+    fn has_memory(&self) -> bool {
+        self.hits(self.options.failed_allocations).is_none()
     }
 }
 

@@ -10,7 +10,7 @@ use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_core::{
-    Access, CacheMiss, DirectPermit, Fallocate, Kind, MapCache, Result, SetAttr, Volume,
+    Access, DirectPermit, Fallocate, FileIo, Kind, MapCache, Result, SetAttr, Volume,
 };
 use lunfs_format::xattr::THICK_XATTR;
 
@@ -188,9 +188,7 @@ impl Export {
             && data.write_direct(&self.lun(), permit, bytes(value, range)).await?.is_none()
         {
             return data
-                .load_cache(id, cache, CacheMiss { range: range.clone(), is_write: true }, &|_| {
-                    true
-                })
+                .load_cache(id, cache, FileIo { range: range.clone(), is_write: true })
                 .await;
         }
         data.write(id, range.start, bytes(value, range)).await

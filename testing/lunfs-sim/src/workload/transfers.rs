@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use lunfs_core::env::Clock as _;
-use lunfs_core::{CacheMiss, DirectEnd, DirectLun as _, DirectPermit, Error, FileId, Kind};
+use lunfs_core::{DirectEnd, DirectLun as _, DirectPermit, Error, FileId, FileIo, Kind};
 
 use super::Worker;
 use crate::lun::HostLun;
@@ -58,8 +58,8 @@ impl Worker {
     ) -> Option<DirectPermit> {
         let cache = self.map_caches.borrow_mut().entry(id).or_default().clone();
         if self.rng.percent(50) {
-            let miss = CacheMiss { range: range.clone(), is_write };
-            self.volume.data.load_cache(id, &cache, miss, &|_| true).await.ok()?;
+            let miss = FileIo { range: range.clone(), is_write };
+            self.volume.data.load_cache(id, &cache, miss).await.ok()?;
             self.world.executor.sleep(self.rng.below(5 * MILLISECOND)).await;
         }
         cache

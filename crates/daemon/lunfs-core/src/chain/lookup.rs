@@ -30,8 +30,6 @@ use crate::types::FileId;
 
 /// The memory of an entry of a decoded node, besides its value.
 const ENTRY_BYTES: usize = 96;
-/// Extents resolved together: roughly one map leaf.
-pub(crate) const REGION: u64 = 64;
 /// Maximum number of maps read concurrently.
 const MAPS_MAX: usize = 64;
 /// Torn reads of an inode before its lock holder is checked for liveness.

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use lunfs_format::{BlockNo, MapEntry, MapRun};
 
 use super::Chains;
-use super::lookup::{Chain, Collector, REGION};
+use super::lookup::{Chain, Collector};
 use crate::budget::Cache;
 use crate::error::{Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, mask_of};
+use crate::units::REGION;
 
 /// Contiguous valid blocks of one extent in one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +45,13 @@ impl BlockRun {
     }
 
     /// The parts of the run within a mask.
-    fn within(self, mask: u64) -> impl Iterator<Item = BlockRun> {
-        let run = MapRun { first: self.from, len: self.blocks(), start: self.block };
-        run.parts(mask).map(move |run| BlockRun::of(run, self.limit))
+    pub fn within(self, mask: u64) -> impl Iterator<Item = BlockRun> {
+        self.unlimited().parts(mask).map(move |run| BlockRun::of(run, self.limit))
+    }
+
+    /// Its blocks, whatever its limit.
+    pub fn unlimited(&self) -> MapRun {
+        MapRun { first: self.from, len: self.blocks(), start: self.block }
     }
 
     /// The byte range of `part` that the run covers below its limit, relative to the extent.

@@ -1,91 +1,116 @@
-//! Loads the map cache of a caller that does direct I/O (map_cache.rs).
+//! Loads the map cache of a caller that does direct I/O (map_cache.rs), and lends it blocks.
 //!
 //! Invariants:
 //! - An extent enters the cache under the file's shared guards, without a wait between the last
 //!   look at its entry and the insertion.
 //! - A cache accepts writes only while the file is dirty. So a write-back precedes every release
 //!   and snapshot, and accounts for its writes.
-//! - Only committed blocks of the top layer are writable.
 //! - R43: a cache becomes clean under the file's shared guards, so any later change recalls it.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
-use lunfs_format::Access;
+use lunfs_format::{Access, Content, Inode, MapEntry, MapRun};
 
-use super::direct::{add_visible, has_map};
+use super::direct::has_map;
 use super::{DataPath, ensure_mutable};
 use crate::chain::SharedContents;
 use crate::chain::effect::Effect;
-use crate::chain::lookup::Chain;
-use crate::chain::runs::Visible;
+use crate::chain::runs::{BlockRun, Visible};
 use crate::error::Result;
-use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, extent_bytes};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, decode_entry};
 use crate::inode::state::InodeState;
-use crate::map_cache::{CacheMiss, MapCache, Run, Segment, are_inside};
+use crate::inode::tree_of;
+use crate::map_cache::{FileIo, KnownExtent, MapCache, Opening, WriteOpening, WriteTerms};
+use crate::store::load::HeldTree;
+use crate::store::tree;
 use crate::types::{Boxed, FileId};
-
-/// Extents that are cached together, for guests that read or write sequentially.
-const WINDOW: u64 = 16;
+use crate::units::REGION;
 
 /// One call of `load_cache`.
 struct Load<'a> {
-    cache: &'a MapCache,
-    state: &'a InodeState,
-    chain: &'a Chain,
-    size: u64,
-    may_write: &'a dyn Fn(Range<u64>) -> bool,
+    cache: &'a Arc<MapCache>,
+    state: Rc<InodeState>,
+    inode: Rc<Inode>,
+}
+
+impl Load<'_> {
+    /// R13: the writes of a cache that has the loan reach no other.
+    fn is_excluded(&self) -> bool {
+        self.state.loan().is_some_and(|loan| !Arc::ptr_eq(&loan.cache, self.cache))
+    }
 }
 
 impl DataPath {
-    /// Caches the map around a range that was just read or written, if this host holds the file.
-    ///
-    /// `may_write` tells whether an extent may be overwritten directly. Once it has agreed, it may
-    /// refuse only after a copied write to that extent has begun, or after `MapCache::clear`.
+    /// Caches the map around a range, if this host holds the file. After a write, the cache accepts
+    /// overwrites of committed blocks.
     pub fn load_cache<'a>(
         &'a self,
         file: FileId,
         cache: &'a Arc<MapCache>,
-        miss: CacheMiss,
-        may_write: &'a dyn Fn(Range<u64>) -> bool,
+        miss: FileIo,
     ) -> Boxed<'a, Result<()>> {
-        self.load_cache_as(Effect::Write, file, cache, miss, may_write)
+        let terms = || Some(WriteTerms { range: 0..u64::MAX, ..WriteTerms::default() });
+        Box::pin(async move { self.load_cache_as(Effect::Write, file, cache, &miss, &terms).await })
     }
 
-    pub(crate) fn load_cache_as<'a>(
-        &'a self,
+    /// Whatever makes `terms` stricter must clear the cache.
+    pub(crate) async fn load_cache_as(
+        &self,
         effect: Effect,
         file: FileId,
-        cache: &'a Arc<MapCache>,
-        CacheMiss { range, is_write }: CacheMiss,
-        may_write: &'a dyn Fn(Range<u64>) -> bool,
-    ) -> Boxed<'a, Result<()>> {
-        Box::pin(async move {
-            let _operation = self.lifecycle.operation()?;
-            let access = if is_write { Access::Write } else { Access::Read };
-            let Some(contents) = self.chains.try_lock_contents_shared(file, access).await else {
-                return Ok(());
-            };
-            let (id, inode) = (contents.id, self.inodes.current_ref(contents.id));
-            if !has_map(&inode) || is_write && !self.chains.is_prepared(file, effect).await? {
-                return Ok(());
-            }
-            let (state, chain) = (self.inodes.state(id), self.chains.chain(id).await?);
-            self.register(cache, &contents);
-            let load = Load { cache, state: &state, chain: &chain, size: inode.size, may_write };
-            self.cache_window(&load, range).await?;
-            let until = self.device.wait_for_lease().await?;
-            if is_write {
-                self.options.ensure_writable()?;
-                ensure_mutable(id, &inode)?;
-                self.inodes.state(file).previous_user.set(None);
-                state.has_cached_writes.set(true);
-                self.note_written(&state, id, 0);
-            }
-            let unit = self.device.env.lun.capabilities().logical_block.into();
-            cache.open(until, unit, is_write.then(|| self.device.now()));
-            Ok(())
-        })
+        cache: &Arc<MapCache>,
+        &FileIo { ref range, is_write }: &FileIo,
+        terms: &dyn Fn() -> Option<WriteTerms>,
+    ) -> Result<()> {
+        let _operation = self.lifecycle.operation()?;
+        let access = if is_write { Access::Write } else { Access::Read };
+        let Some(contents) = self.chains.try_lock_contents_shared(file, access).await else {
+            return Ok(());
+        };
+        let (state, inode) = (self.inodes.state(contents.id), self.inodes.current_ref(contents.id));
+        let load = Load { cache, state, inode };
+        let is_declined =
+            !has_map(&load.inode) || load.is_excluded() || range.end > load.inode.size;
+        if is_declined
+            || is_write && (terms().is_none() || !self.chains.is_prepared(file, effect).await?)
+        {
+            return Ok(());
+        }
+        self.register(cache, &contents);
+        let used = range.start / EXTENT..range.end.div_ceil(EXTENT);
+        for region in used.start / REGION..used.end.div_ceil(REGION) {
+            self.load_region(&load, region, &used).await?;
+        }
+        if is_write {
+            self.options.ensure_writable()?;
+            ensure_mutable(contents.id, &load.inode)?;
+            self.chains.supersede_previous_user(file, effect);
+            load.state.has_cached_writes.set(true);
+            self.note_written(&load.state, contents.id, 0);
+        }
+        let may_log = || is_write && terms().is_some_and(|terms| terms.may_log);
+        let has_loan = may_log() && self.lend(&load).await?;
+        let until = self.device.wait_for_lease().await?;
+        let writes = terms().filter(|_| is_write).map(|terms| {
+            let room = self.inodes.pending_max().saturating_sub(load.state.pending_extents());
+            let loan = (has_loan && terms.may_log).then(|| (self.layout_for(&load.state), room));
+            WriteOpening { now: self.device.now(), terms, loan }
+        });
+        let unit = self.device.env.lun.capabilities().logical_block.into();
+        cache.open(Opening { until, unit, size: load.inode.size, writes });
+        Ok(())
+    }
+
+    /// Fills the cache's pool. Returns whether the cache has the file's loan.
+    async fn lend(&self, load: &Load<'_>) -> Result<bool> {
+        let has_tree = matches!(load.inode.content, Content::Tree(_));
+        let loan = has_tree.then(|| self.inodes.lend(&load.state, load.cache)).flatten();
+        let Some(loan) = loan else { return Ok(false) };
+        self.inodes.start_write_back_if_due(&load.state);
+        self.store.refill(&loan).await.map(|()| true)
     }
 
     /// Has a cache recalled by whatever these guards, the file's extents or the gate would exclude.
@@ -122,76 +147,75 @@ impl DataPath {
         state.has_cached_writes.get()
     }
 
-    /// Renews the extents of a range, and adds the missing ones around them.
-    async fn cache_window(&self, load: &Load<'_>, range: Range<u64>) -> Result<()> {
-        let used = range.start / EXTENT..range.end.div_ceil(EXTENT);
-        let end = used.end.next_multiple_of(WINDOW).min(load.size.div_ceil(EXTENT));
-        for index in used.start / WINDOW * WINDOW..end {
-            if used.contains(&index) || !load.cache.contains(index * EXTENT) {
-                self.cache_extent(load, index).await?;
-            }
+    /// Adds the missing extents of a region, and renews the `used` ones.
+    async fn load_region(&self, load: &Load<'_>, region: u64, used: &Range<u64>) -> Result<()> {
+        let Load { cache, state, inode } = load;
+        let all = region * REGION..inode.size.div_ceil(EXTENT).min((region + 1) * REGION);
+        let missing = cache.missing(all.clone());
+        let wanted = Vec::from_iter(all.filter(|it| used.contains(it) || missing.contains(it)));
+        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(()) };
+        let mut logged = self.logged_entries(load, *first..last + 1).await?;
+        let (chain, mut found) = (self.chains.chain(state.id).await?, Vec::new());
+        for index in wanted {
+            // A request for an extent that is left out reports its damage.
+            let Ok(top) = logged.remove(&index).unwrap_or(Ok(MapEntry::default())) else {
+                continue;
+            };
+            found.push((index, top, self.chains.backing(&chain, index, u64::MAX).await?));
+        }
+        let known = found.into_iter().filter_map(|(index, top, backing)| {
+            self.known_extent(load, index, self.inodes.renew_entry(state.id, index, top), backing)
+        });
+        if !load.is_excluded() {
+            cache.insert(&self.chains.budget, known.collect());
         }
         Ok(())
     }
 
-    async fn cache_extent(&self, load: &Load<'_>, index: u64) -> Result<()> {
-        let Load { cache, state, chain, size, may_write } = *load;
-        let bytes = extent_bytes(index);
-        let end = bytes.end.min(size);
-        let part = ExtentRange { index, from: 0, to: end - bytes.start };
-        let entry = self.current_entry(state.id, index).await?;
-        let Visible { runs, absent: 0 } = self.visible(chain, &entry, &part).await? else {
-            return Ok(());
-        };
-        let mut segments = Vec::new();
-        add_visible(&mut segments, runs, &part);
-        let has_changed = self.pending_entry(state.id, index).is_some_and(|now| now != entry);
-        let is_outside = !are_inside(&segments, self.device.env.lun.capabilities().size);
-        if has_changed || is_outside || state.extent_guards.is_excluded(index) {
-            return Ok(());
-        }
-        let is_writable = self.inodes.is_committed(state, index, end) && may_write(bytes.clone());
-        let own = if is_writable { entry.mask } else { 0 };
-        cache.insert(&self.chains.budget, &bytes, split_by_owner(segments, own));
-        Ok(())
+    /// The entries of some extents, without pending changes.
+    async fn logged_entries(
+        &self,
+        load: &Load<'_>,
+        extents: Range<u64>,
+    ) -> Result<BTreeMap<u64, Result<MapEntry>>> {
+        let (id, [from, to]) = (load.state.id, [extents.start, extents.end].map(u64::to_be_bytes));
+        let store = HeldTree { store: &self.store, id };
+        let items = tree::between(&store, tree_of(&load.inode), &from, &to).await?;
+        let decoded = items.iter().map(|(key, value)| {
+            let (index, entry) = decode_entry(id, key, value)?;
+            Ok((index, self.store.validate_entry(entry)))
+        });
+        decoded.collect()
     }
-}
 
-/// Turns the segments of an extent into runs that are writable if they lie in the blocks `own`. A
-/// segment may continue from this layer into its backing layer, whose blocks follow on the LUN.
-fn split_by_owner(segments: Vec<Segment>, own: u64) -> Vec<Run> {
-    let (mut runs, mut from) = (Vec::with_capacity(segments.len()), 0);
-    for Segment { at, len } in segments {
-        let (start, end) = (from, from + len);
-        while from < end {
-            let (block, rest) = (from / BLOCK_SIZE, own >> (from / BLOCK_SIZE));
-            let is_writable = rest & 1 == 1;
-            let alike = if is_writable { rest.trailing_ones() } else { rest.trailing_zeros() };
-            let to = end.min((block + u64::from(alike)) * BLOCK_SIZE);
-            let segment = Segment { at: at.map(|at| at + from - start), len: to - from };
-            runs.push(Run { segment, is_writable });
-            from = to;
+    /// `None`: the extent must not be cached now.
+    fn known_extent(
+        &self,
+        Load { state, inode, .. }: &Load<'_>,
+        index: u64,
+        top: MapEntry,
+        Visible { runs, absent }: Visible,
+    ) -> Option<KnownExtent> {
+        let (end, undefined) = (inode.size.min((index + 1) * EXTENT), !top.defined());
+        let visible = Vec::from_iter(runs.into_iter().flat_map(|run| run.within(undefined)));
+        // A disk that was shrunk to within a block shows only a part of it.
+        let is_cut = |run: &BlockRun| run.limit < end.min(index * EXTENT + run.to * BLOCK_SIZE);
+        if absent & undefined != 0
+            || visible.iter().any(is_cut)
+            || state.extent_guards.is_excluded(index)
+        {
+            return None;
         }
-    }
-    runs
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_backing_block_that_follows_an_own_one_on_the_lun_is_not_writable() {
-        let segment = |at: Option<u64>, len| Segment { at: at.map(|at| at * BLOCK_SIZE), len };
-        let segments = vec![segment(None, BLOCK_SIZE), segment(Some(100), 3 * BLOCK_SIZE + 9)];
-        let runs = split_by_owner(segments, 0b1_0110);
-        let runs: Vec<_> = runs.iter().map(|run| (run.segment, run.is_writable)).collect();
-        let expected = [
-            (segment(None, BLOCK_SIZE), false),
-            (segment(Some(100), 2 * BLOCK_SIZE), true),
-            (segment(Some(102), BLOCK_SIZE), false),
-            (segment(Some(103), 9), true),
-        ];
-        assert_eq!(runs, expected);
+        let backing = Vec::from_iter(visible.iter().map(BlockRun::unlimited));
+        // A write to a corrupt address would grow an image file; the copying path reports it.
+        let lun_size = self.device.env.lun.capabilities().size;
+        let is_inside = |run: &MapRun| run.start.plus(run.len).offset() <= lun_size;
+        let is_committed = self.inodes.is_committed(state, index, end);
+        (top.runs.iter().chain(&backing).all(is_inside)).then_some(KnownExtent {
+            index,
+            top,
+            backing,
+            is_committed,
+        })
     }
 }

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Invariants:
-//! - Direct I/O never allocates and never changes the map: it overwrites valid blocks of the top
-//!   layer only. Every other write goes through `write`.
+//! - It never allocates and never changes the map: it overwrites valid blocks of the top layer
+//!   only. Every other write goes through a map cache or `write`.
 //! - While the handle lives, this host keeps the file's lock and the blocks belong to the file. The
 //!   caller therefore keeps it until none of its I/O is in flight, even if the guest has gone.
 //! - The caller must be able to drop the handle without waiting for another operation: exclusive
@@ -122,7 +122,7 @@ impl DataPath {
             let chain = self.chains.chain(contents.id).await?;
             let mut segments = Vec::new();
             for part in extent_ranges(at, len) {
-                let entry = self.current_entry(contents.id, part.index).await?;
+                let entry = self.inodes.current_entry(contents.id, part.index).await?;
                 let Visible { runs, absent: 0 } = self.visible(&chain, &entry, &part).await? else {
                     return Ok(None);
                 };
@@ -177,7 +177,7 @@ impl DataPath {
                     // In ascending order, as in `write`, so that extent locks cannot deadlock.
                     for part in extent_ranges(at, len) {
                         extent_guards.push(state.extent_guards.shared(part.index).await);
-                        let entry = self.current_entry(contents.id, part.index).await?;
+                        let entry = self.inodes.current_entry(contents.id, part.index).await?;
                         let blocks = mask_of(block_range(part.from, part.to));
                         if blocks & !entry.mask != 0 {
                             return Ok(None);

@@ -1,20 +1,16 @@
 //! `fallocate`, `SEEK_DATA` and `SEEK_HOLE`.
 //!
-//! Invariants:
-//! - A hole is a block whose mask bit is clear, whether or not it is allocated.
-//! - Only whole blocks leave the mask; the edges of a punched range are overwritten with zeroes.
-//! - A pending extent is written back before its run is freed.
+//! Invariant: a hole is a block whose mask bit is clear, whether or not it is allocated.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::rc::Rc;
 
-use lunfs_format::{BLOCK, Content, Entry, MapEntry, MapRun};
+use lunfs_format::{BLOCK, Content, MapEntry};
 
-use super::place::Layout;
-use super::truncate::STEPS_MAX;
-use super::{DataPath, ENTRIES_MAX, ensure_mutable, to_usize};
+use super::zero::ZeroMode;
+use super::{DataPath, ENTRIES_MAX, ensure_mutable};
 use crate::chain::effect::Effect;
 use crate::chain::lookup::Chain;
 use crate::error::{Error, Kind, Result};
@@ -26,8 +22,6 @@ use crate::inode::state::InodeState;
 use crate::inode::view::View;
 use crate::lifecycle::yield_now;
 use crate::lock::table::WriteGuard;
-use crate::store::allocate::Purpose;
-use crate::store::load::HeldTree;
 use crate::store::tree;
 use crate::types::{Boxed, Fallocate, FileId, Seek};
 
@@ -36,13 +30,6 @@ use crate::types::{Boxed, Fallocate, FileId, Seek};
 const GROUPS_PER_STEP: u64 = 8;
 /// Extents between yields to other tasks.
 const YIELD_INTERVAL: u64 = 64;
-
-/// Whether zeroing frees the range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ZeroMode {
-    Deallocate,
-    KeepAllocated,
-}
 
 impl DataPath {
     /// Allocates, punches or zeroes a range.
@@ -126,10 +113,7 @@ impl DataPath {
         let len = end - at;
         self.with_space_and_source(async || {
             let held = self.chains.lock_contents(file, effect).await?;
-            let punch = match self.is_thick(file).await? {
-                true => ZeroMode::KeepAllocated,
-                false => ZeroMode::Deallocate,
-            };
+            let punch = self.mode_of_trims(file).await?;
             let (guard, file) = (&held.guard, held.id);
             let state = self.inodes.state(file);
             let inode = self.inodes.current(file);
@@ -192,7 +176,7 @@ impl DataPath {
             if part.index.is_multiple_of(YIELD_INTERVAL) {
                 yield_now().await;
             }
-            let old = self.current_entry(id, part.index).await?;
+            let old = self.inodes.current_entry(id, part.index).await?;
             if old.is_empty() && part.from == 0 && part.index >= next_attempt {
                 let done = Box::pin(self.allocate_unmapped(guard, part.index..whole_end)).await?;
                 if !done.is_empty() {
@@ -233,7 +217,7 @@ impl DataPath {
                     if count.is_multiple_of(ENTRIES_MAX) {
                         self.inodes.write_back(guard).await?;
                     }
-                    let entry = self.current_entry(id, index).await?;
+                    let entry = self.inodes.current_entry(id, index).await?;
                     if !entry.runs.is_empty() && entry.mask == 0 {
                         let zeroes = entry.zeroes;
                         self.drop_runs(&state, index, entry, zeroes);
@@ -242,137 +226,6 @@ impl DataPath {
                 self.inodes.write_back(guard).await
             })
             .await
-    }
-
-    /// Zeroes a range in a bounded number of transactions. Returns the offset reached.
-    async fn zero(
-        &self,
-        guard: &WriteGuard,
-        state: &Rc<InodeState>,
-        id: FileId,
-        range: Range<u64>,
-        mode: ZeroMode,
-    ) -> Result<u64> {
-        let at = range.start;
-        self.inodes.write_back(guard).await?;
-        let size = self.inodes.current(id).size;
-        let end = range.end.min(size.next_multiple_of(EXTENT));
-        if end <= at {
-            return Ok(range.end);
-        }
-        let chain = self.chains.chain(id).await?;
-        let mut next = at / EXTENT;
-        for _ in 0..STEPS_MAX {
-            // No extent is pending, so a map scan is complete and skips holes.
-            let entries = self.entries_with_backing(&chain, id, next).await?;
-            let Some((last, _)) = entries.last() else { return Ok(range.end) };
-            next = last + 1;
-            for (index, old) in entries {
-                let start = index * EXTENT;
-                if start >= end {
-                    break;
-                }
-                let (from, to) = (at.max(start) - start, end.min(start + EXTENT) - start);
-                let part = ExtentRange { index, from, to };
-                self.zero_part(guard, state, &chain, part, mode, old).await?;
-            }
-            self.inodes.write_back(guard).await?;
-            if next * EXTENT >= end {
-                return Ok(range.end);
-            }
-        }
-        Ok(next * EXTENT)
-    }
-
-    async fn zero_part(
-        &self,
-        guard: &WriteGuard,
-        state: &InodeState,
-        chain: &Chain,
-        part: ExtentRange,
-        mode: ZeroMode,
-        mut old: MapEntry,
-    ) -> Result<()> {
-        let (id, index) = (state.id, part.index);
-        let layout =
-            Layout { purpose: Purpose::Trim, ..self.layout_of(&self.inodes.current_ref(id)) };
-        let visible = self.chains.backing(chain, index, !old.zeroes).await?.mask();
-        self.zero_edges(state, layout, part, old.mask | visible).await?;
-        // Equivalent mutation (before the statement above): this only computes a range.
-        let whole = mask_of(part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE);
-        if whole == 0 {
-            return Ok(());
-        }
-        if self.pending_entry(id, index).is_some() {
-            // The edges were copied up from the chain; write that entry back first.
-            self.inodes.write_back(guard).await?;
-            old = self.current_entry(id, index).await?;
-        }
-        let Some((entry, freed)) = zeroed(&old, whole, visible, layout.is_by_block(&old), mode)
-        else {
-            // No block beyond EOF may become valid.
-            let end = layout.size.next_multiple_of(BLOCK_SIZE).saturating_sub(index * EXTENT);
-            let from = part.from.next_multiple_of(BLOCK_SIZE);
-            let zeroes = vec![0; to_usize((part.to / BLOCK_SIZE * BLOCK_SIZE).min(end) - from)];
-            let layout = Layout { purpose: Purpose::New, ..layout };
-            return self.write_with(state, layout, index * EXTENT + from, &zeroes.into()).await;
-        };
-        let stored_len = |entry: &MapEntry| if entry.is_empty() { 0 } else { entry.encoded_len() };
-        if stored_len(&entry) > stored_len(&old) {
-            // The map may grow, which must not take the space that acknowledged writes need.
-            drop(self.store.reserve(1, Purpose::Trim).await?);
-        }
-        if entry != old {
-            self.change_entry(state, index, entry, freed);
-        }
-        Ok(())
-    }
-
-    /// Like `entries_from`, plus empty entries for extents that only the chain maps.
-    async fn entries_with_backing(
-        &self,
-        chain: &Chain,
-        id: FileId,
-        from: u64,
-    ) -> Result<Vec<(u64, MapEntry)>> {
-        let own = self.entries_from(id, from).await?;
-        // Equivalent mutation (before the statement above): the two scans are independent.
-        let below = self.chains.backing_extents(chain, from, ENTRIES_MAX).await?;
-        Ok(merge_scans(own, below, ENTRIES_MAX))
-    }
-
-    /// At most a transaction's worth of entries of the map at or above `from`, in order.
-    async fn entries_from(&self, id: FileId, from: u64) -> Result<Vec<(u64, MapEntry)>> {
-        let Content::Tree(map) = self.inodes.current(id).content else { return Ok(Vec::new()) };
-        let (store, key) = (HeldTree { store: &self.store, id }, from.to_be_bytes());
-        let found = tree::scan(&store, &map, Bound::Included(&key[..]), ENTRIES_MAX).await?;
-        let checked = |(key, value): &Entry| {
-            let (index, entry) = decode_entry(id, key, value)?;
-            Ok((index, self.store.validate_entry(entry)?))
-        };
-        found.iter().map(checked).collect()
-    }
-
-    /// Zeroes the partially covered blocks of `part` that hold data. The layer's own blocks are
-    /// overwritten in place and leave no pending extent.
-    async fn zero_edges(
-        &self,
-        state: &InodeState,
-        layout: Layout,
-        part: ExtentRange,
-        visible: u64,
-    ) -> Result<()> {
-        let start = part.index * EXTENT;
-        let first_end = part.to.min(part.from.next_multiple_of(BLOCK_SIZE));
-        let last_start = part.from.max(part.to / BLOCK_SIZE * BLOCK_SIZE);
-        for (from, to) in [(part.from, first_end), (last_start, part.to)] {
-            let valid = from < to && visible >> (from / BLOCK_SIZE) & 1 == 1;
-            if valid && to - from < BLOCK_SIZE {
-                let zeroes = vec![0; to_usize(to - from)];
-                self.write_with(state, layout, start + from, &zeroes.into()).await?;
-            }
-        }
-        Ok(())
     }
 
     /// The next data or hole at or after `at`.
@@ -412,8 +265,8 @@ impl DataPath {
         loop {
             let shared = self.chains.lock_disk_shared(disk).await?;
             let top = shared.id;
-            if self.inodes.state(top).pending.borrow().is_some() {
-                // The scan does not see pending extents.
+            if self.inodes.state(top).pending_extents() > 0 {
+                // The scan does not see them.
                 drop(shared);
                 self.inodes.write_back_id(top).await?;
                 continue;
@@ -507,31 +360,6 @@ impl DataPath {
     }
 }
 
-/// The entry in which the blocks `whole` read as zeroes, and the runs that it frees. `visible`
-/// masks the data of the backing chain that it does not zero yet. `None`: no entry can express
-/// that, so zeroes must be written.
-fn zeroed(
-    old: &MapEntry,
-    whole: u64,
-    visible: u64,
-    is_by_block: bool,
-    mode: ZeroMode,
-) -> Option<(MapEntry, Vec<MapRun>)> {
-    let mask = old.mask & !whole;
-    let zeroes = match (visible & whole, visible & !whole & !mask) {
-        (0, _) => old.zeroes,
-        (_, 0) => u64::MAX,
-        (hidden, _) => is_by_block.then_some(old.zeroes | hidden)?,
-    };
-    let mut entry = MapEntry { mask, zeroes, ..old.clone() };
-    let freed = entry.deallocate(match mode {
-        ZeroMode::Deallocate if mask == 0 => u64::MAX,
-        ZeroMode::Deallocate if is_by_block => whole,
-        ZeroMode::Deallocate | ZeroMode::KeepAllocated => 0,
-    });
-    Some((entry, freed))
-}
-
 /// Appends a range of extents, or extends the last one.
 fn add_extents(all: &mut Vec<Range<u64>>, extents: Range<u64>) {
     match all.last_mut().filter(|last| last.end == extents.start) {
@@ -542,7 +370,11 @@ fn add_extents(all: &mut Vec<Range<u64>>, extents: Range<u64>) {
 
 /// Merges a layer's entries with the chain's extents, in order. Both scans were limited to `max`,
 /// so the result ends where a full scan did.
-fn merge_scans(own: Vec<(u64, MapEntry)>, below: Vec<u64>, max: usize) -> Vec<(u64, MapEntry)> {
+pub(super) fn merge_scans(
+    own: Vec<(u64, MapEntry)>,
+    below: Vec<u64>,
+    max: usize,
+) -> Vec<(u64, MapEntry)> {
     let end_of = |len: usize, last: Option<u64>| match last {
         Some(last) if len >= max => last,
         _ => u64::MAX,

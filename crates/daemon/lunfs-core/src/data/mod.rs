@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `read` | copying reads |
 //! | `write` | copying writes and appends |
-//! | `place` | where the blocks of a write go |
+//! | `place` | reserving the blocks of a write |
 //! | `plan` | read-modify-write and copy-up for one extent |
 //! | `direct` | map lookup for direct I/O by the caller |
 //! | `cached` | loading the map cache of a caller that does direct I/O |
@@ -15,6 +15,7 @@
 //! | `truncate` | changing the size |
 //! | `thick` | keeping a thick disk allocated as it grows |
 //! | `holes` | `fallocate`, seeking data and holes |
+//! | `zero` | trims, and zeroing by the map |
 //! | `bulk` | allocating and freeing large ranges |
 //!
 //! A file consists of extents of 64 blocks. The map entry of an extent has runs of allocated
@@ -41,24 +42,23 @@ pub(crate) mod thick;
 pub(crate) mod transfer;
 mod truncate;
 mod write;
+mod zero;
 
 use std::rc::{Rc, Weak};
 
-use lunfs_format::{Content, FileKind, Inode, MapEntry, MapRun, Superblock};
+use lunfs_format::{FileKind, Inode, MapEntry, MapRun, Superblock};
 
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::Inodes;
-use crate::inode::map::lookup_entry;
 use crate::inode::pending_extent::PendingExtent;
 use crate::inode::state::InodeState;
 use crate::lifecycle::Lifecycle;
 use crate::lock::Locks;
 use crate::membership::Membership;
 use crate::store::Store;
-use crate::store::load::HeldTree;
 use crate::types::{FileId, MountOptions};
 
 /// Maximum size of inline data.
@@ -78,8 +78,8 @@ pub struct DataPath {
     store: Rc<Store>,
     inodes: Rc<Inodes>,
     chains: Rc<Chains>,
-    /// The storage may be asked to zero holes that a guest is about to fill.
-    pub zeroes_ahead: std::cell::Cell<bool>,
+    /// The mount has the option `offload`, which is only reported.
+    pub has_offload_option: std::cell::Cell<bool>,
     /// The tops of the disks that transfers write.
     pub(crate) transfer_targets: std::cell::RefCell<std::collections::BTreeMap<FileId, FileId>>,
 }
@@ -108,7 +108,7 @@ impl DataPath {
             store: store.clone(),
             inodes: inodes.clone(),
             chains: chains.clone(),
-            zeroes_ahead: false.into(),
+            has_offload_option: false.into(),
             transfer_targets: Default::default(),
         })
     }
@@ -118,42 +118,18 @@ impl DataPath {
         self.chains.with_source(async || self.store.with_space(&change).await).await
     }
 
-    fn pending_entry(&self, id: FileId, index: u64) -> Option<MapEntry> {
-        let inodes = self.inodes.states.borrow();
-        let pending = inodes.get(&id)?.pending.borrow();
-        Some(pending.as_ref()?.extents.get(&index)?.entry.clone())
-    }
-
-    /// The map entry including pending changes. The caller holds the file's guard.
-    async fn current_entry(&self, id: FileId, index: u64) -> Result<MapEntry> {
-        if let Some(entry) = self.pending_entry(id, index) {
-            return Ok(entry);
-        }
-        match &self.inodes.current_ref(id).content {
-            Content::Tree(map) => self.store.validate_entry(
-                lookup_entry(&HeldTree { store: &self.store, id }, id, map, index).await?,
-            ),
-            Content::Empty | Content::Bytes(_) => Ok(MapEntry::default()),
-        }
-    }
-
     /// Frees an entry's runs, and sets the blocks that hide the backing chain.
     fn drop_runs(&self, state: &InodeState, index: u64, old: MapEntry, zeroes: u64) {
         self.change_entry(state, index, MapEntry { zeroes, ..MapEntry::default() }, old.runs);
     }
 
-    /// Makes `entry` pending and frees `replaced` with it. An earlier reservation for the extent
-    /// must have been written back.
+    /// Makes `entry` pending and frees `replaced` with it, which has no reserved space.
     fn change_entry(&self, state: &InodeState, index: u64, entry: MapEntry, replaced: Vec<MapRun>) {
+        // The entry exposes no new data, so it needs no further flush.
+        let unchanged = || PendingExtent::new(MapEntry::default(), 0);
         state.change(
             || self.store.cached_inode(state.id.addr),
-            |p| {
-                // The entry exposes no new data, so it needs no further flush.
-                let flush_epoch = p.extents.get(&index).map_or(0, |extent| extent.flush_epoch);
-                let extent = PendingExtent { replaced, ..PendingExtent::new(entry, flush_epoch) };
-                let old = p.extents.insert(index, extent);
-                assert!(old.is_none_or(|it| it.changed_runs().next().is_none()));
-            },
+            |p| p.extents.entry(index).or_insert_with(unchanged).reduce_to(entry, replaced),
         );
     }
 }
@@ -182,7 +158,7 @@ fn ensure_mutable(id: FileId, inode: &Inode) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_format::{BlockNo, Layer, Timestamp, Tree, Version};
+    use lunfs_format::{BlockNo, Content, Layer, Timestamp, Tree, Version};
 
     use super::*;
 

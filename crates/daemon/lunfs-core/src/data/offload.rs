@@ -3,8 +3,6 @@
 //! Invariant: the blocks of a copy belong to the file durably before the array is asked, so one
 //! that outlives this host hits no other file. Blocks become valid only after its answer.
 
-use std::ops::Range;
-
 use lunfs_format::MapRun;
 use lunfs_rules::limits::OFFLOAD_MAX;
 
@@ -56,35 +54,6 @@ impl DataPath {
         })
     }
 
-    /// Turns the whole holes among some extents into valid blocks of zeroes, which changes no
-    /// contents. Returns whether there were any. It stops at the end of the file. It does nothing
-    /// if this host is not writing that, or above a backing layer, where `diff` would list them.
-    pub fn zero_holes(&self, file: FileId, extents: Range<u64>) -> Boxed<'_, Result<bool>> {
-        Box::pin(async move {
-            let (_operation, mut has_zeroed) = (self.lifecycle.operation()?, false);
-            self.options.ensure_writable()?;
-            for first in extents.clone().step_by((OFFLOAD_MAX / EXTENT) as usize) {
-                let end = extents.end.min(first + OFFLOAD_MAX / EXTENT);
-                let shared =
-                    self.share_for_writing(file, (first + 1) * EXTENT, Effect::None).await?;
-                let Some((contents, state)) = shared else { break };
-                let (inode, mut plans) = (self.inodes.current_ref(contents.id), Vec::new());
-                if inode.layer.below.is_some() {
-                    break;
-                }
-                for index in first..end.min(inode.size / EXTENT) {
-                    plans.extend(self.plan_hole(&state, index).await?);
-                }
-                if !plans.is_empty() {
-                    has_zeroed = true;
-                    self.offload_and_install(&state, plans, Offload::Zeroes).await?;
-                    self.inodes.wake_write_back();
-                }
-            }
-            Ok(has_zeroed)
-        })
-    }
-
     /// Whether all blocks of these extents are the file's, even after a crash.
     async fn owns_durably(&self, file: FileId, at: u64, end: u64) -> Result<bool> {
         let Some((contents, state)) = self.share_for_writing(file, end, Effect::None).await? else {
@@ -92,7 +61,7 @@ impl DataPath {
         };
         for index in at / EXTENT..end / EXTENT {
             let is_allocated =
-                self.current_entry(contents.id, index).await?.allocated() == u64::MAX;
+                self.inodes.current_entry(contents.id, index).await?.allocated() == u64::MAX;
             if !is_allocated || !self.inodes.is_committed(&state, index, end) {
                 return Ok(false);
             }

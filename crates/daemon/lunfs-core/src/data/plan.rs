@@ -5,22 +5,17 @@ use std::ops::Range;
 use futures_util::future::join_all;
 use lunfs_format::{BlockNo, Inode, MapEntry, MapRun};
 
-use super::place::{Layout, NewSpace};
+use super::place::NewSpace;
 use super::{DataPath, to_usize};
 use crate::chain::lookup::Chain;
 use crate::device::policy::Origin;
 use crate::env::Bytes;
 use crate::error::Result;
 use crate::inode::extent_guards::ExtentGuard;
-use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_bytes, mask_of};
-use crate::inode::pending_extent::{NewestBlocks, PendingExtent};
+use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, mask_of};
 use crate::inode::state::InodeState;
+use crate::placement::Layout;
 use crate::store::allocate::Purpose;
-
-/// The blocks that `part` covers completely.
-fn whole_blocks(part: &ExtentRange) -> u64 {
-    mask_of(part.from.div_ceil(BLOCK_SIZE)..part.to / BLOCK_SIZE)
-}
 
 /// The blocks from the first to the last in `mask`, which is not empty.
 fn span(mask: u64) -> Range<u64> {
@@ -97,17 +92,12 @@ impl ExtentWrite {
     pub fn install(self, state: &InodeState, flush_epoch: u64, current: impl FnOnce() -> Inode) {
         let ExtentWrite { index, old, space, touched, .. } = self;
         // Also after an overwrite: the caller may have logged it, which forbids direct writes.
-        state.extent_guards.map_caches.forget(&extent_bytes(index));
+        state.extent_guards.map_caches.forget(index);
         if space.runs.is_empty() && touched & !old.mask == 0 {
             return;
         }
-        state.mapped.set(Some(flush_epoch));
-        state.change(current, |p| {
-            // Concurrent writes to the same runs may have set other bits.
-            let extent = p.extents.entry(index).or_insert_with(|| PendingExtent {
-                newest: Some(NewestBlocks { mask: 0, earlier_epoch: None }),
-                ..PendingExtent::new(old, flush_epoch)
-            });
+        // Concurrent writes to the same runs may have set other bits.
+        state.write_extent(index, old, flush_epoch, current, |extent| {
             let has_moved = space.replaces && !extent.entry.runs.is_empty();
             if has_moved {
                 extent.replace_runs();
@@ -134,16 +124,15 @@ impl DataPath {
     ) -> Result<ExtentWrite> {
         let (state, index, written) = (target.state, part.index, block_range(part.from, part.to));
         let touched = mask_of(written.clone());
-        let is_aligned = whole_blocks(&part) == touched;
+        let is_aligned = part.whole_blocks() == touched;
         let fits = |entry: &MapEntry| touched & !entry.allocated() == 0;
         let mut guard = state.extent_guards.shared(index).await;
-        let mut old = self.current_entry(state.id, index).await?;
+        let mut old = self.inodes.current_entry(state.id, index).await?;
         if !is_aligned || !fits(&old) {
             drop(guard);
             guard = state.extent_guards.exclusive(index).await;
-            // Another write may have allocated the blocks meanwhile. Its entry is still pending,
-            // since the caller's guard excludes a write-back.
-            old = self.pending_entry(state.id, index).unwrap_or(old);
+            // Another write may have allocated the blocks meanwhile.
+            old = self.inodes.renew_entry(state.id, index, old);
         }
         let space = match fits(&old) {
             true => NewSpace::default(),
@@ -167,42 +156,11 @@ impl DataPath {
         index: u64,
     ) -> Result<Option<ExtentWrite>> {
         let _guard = state.extent_guards.exclusive(index).await;
-        let (old, space) = (self.current_entry(state.id, index).await?, NewSpace::default());
+        let (old, space) = (self.inodes.current_entry(state.id, index).await?, NewSpace::default());
         let (is_allocated, payload) = (old.allocated() == u64::MAX, Payload::Part(0));
         let plan =
             ExtentWrite { index, old, space, touched: u64::MAX, written: 0..64, payload, _guard };
         Ok(is_allocated.then_some(plan))
-    }
-
-    /// The same if the extent of a file without a backing layer is a hole.
-    pub(super) async fn plan_hole(
-        &self,
-        state: &InodeState,
-        index: u64,
-    ) -> Result<Option<ExtentWrite>> {
-        let is_hole =
-            |it: &MapEntry| it.mask == 0 && (it.runs.is_empty() || it.allocated() == u64::MAX);
-        // First without the guard, which would recall a guest's overwrites.
-        if !is_hole(&self.current_entry(state.id, index).await?) {
-            return Ok(None);
-        }
-        let _guard = state.extent_guards.exclusive(index).await;
-        let old = self.current_entry(state.id, index).await?;
-        let space = match is_hole(&old) {
-            true if old.runs.is_empty() => self.reserve_whole(64, Purpose::New).await?,
-            true => NewSpace::default(),
-            false => return Ok(None),
-        };
-        let payload = Payload::Part(0);
-        Ok(Some(ExtentWrite {
-            index,
-            old,
-            space,
-            touched: u64::MAX,
-            written: 0..64,
-            payload,
-            _guard,
-        }))
     }
 
     /// The slow path: assembles whole blocks for an unaligned write, or for an extent that moves.
@@ -214,7 +172,7 @@ impl DataPath {
         bytes: &[u8],
     ) -> Result<()> {
         let moved = if plan.space.replaces { plan.old.mask } else { 0 };
-        let (blocks, whole) = (plan.touched | moved, whole_blocks(part));
+        let (blocks, whole) = (plan.touched | moved, part.whole_blocks());
         plan.written = span(blocks);
         let first = plan.written.start;
         let mut buffer = self.read_blocks(&plan.old, blocks & !whole, &plan.written).await?;

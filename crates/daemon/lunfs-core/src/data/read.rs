@@ -18,10 +18,8 @@ use crate::types::{Boxed, FileId};
 
 impl View<'_> {
     async fn entry(&self, data: &DataPath, map: &Tree, index: u64) -> Result<MapEntry> {
-        if self.is_held()
-            && let Some(entry) = data.pending_entry(self.id, index)
-        {
-            return Ok(entry);
+        if self.is_held() {
+            return data.inodes.current_entry(self.id, index).await;
         }
         data.store.validate_entry(lookup_entry(self, self.id, map, index).await?)
     }

@@ -85,6 +85,12 @@ impl DirectEnd {
         let is_complete = errors.is_empty() && (is_write || !is_late());
         if is_complete { DirectEnd::Complete } else { DirectEnd::Repeat }
     }
+
+    /// Ends cached I/O that is not in doubt, on any thread. Returns what follows now.
+    pub fn of_cached(self, cached: CachedIo) -> DirectEnd {
+        assert!(!matches!(self, DirectEnd::InDoubt(_)), "R19: the host must self-fence first");
+        if self == DirectEnd::Complete && cached.complete() { self } else { DirectEnd::Repeat }
+    }
 }
 
 /// Whether a range consists of the volume's blocks.
@@ -93,16 +99,17 @@ pub fn is_whole_blocks(range: &Range<u64>) -> bool {
 }
 
 impl DataPath {
-    /// Returns the permit of a direct I/O that has ended.
-    pub fn end_direct(&self, permit: DirectPermit, end: &DirectEnd) {
-        match (permit, end) {
+    /// Returns the permit of a direct I/O that has ended, and what follows now.
+    pub fn end_direct(&self, permit: DirectPermit, end: DirectEnd) -> DirectEnd {
+        match (permit, &end) {
             (DirectPermit::Mapped(direct), end) => direct.end(end),
             // While the permit lives: its end lets the file's lock go.
             (DirectPermit::Cached(_write), DirectEnd::InDoubt(why)) => {
                 self.device.self_fence(why);
             }
-            (DirectPermit::Cached(_), _) => {}
+            (DirectPermit::Cached(cached), _) => return end.of_cached(cached),
         }
+        end
     }
 
     /// Reads a buffer for each segment. `None`: the caller must use `read`.
@@ -128,19 +135,23 @@ impl DataPath {
         Ok(read.ok().filter(|_| end == DirectEnd::Complete))
     }
 
-    /// Overwrites the permitted blocks. Returns the data if the caller must use `write`.
+    /// Writes the permitted blocks. Returns the data if the caller must use `write`.
     pub async fn write_direct<L: DirectLun>(
         &self,
         lun: &L,
-        permit: DirectPermit,
+        mut permit: DirectPermit,
         data: L::Buffer,
     ) -> Result<Option<L::Buffer>> {
+        if let DirectPermit::Cached(cached) = &mut permit
+            && cached.needs_entry()
+            && !cached.log_copy(data.as_ref())
+        {
+            return Ok(Some(data));
+        }
         let (segments, until) = permit.parts();
         assert!(segments.iter().all(|it| it.at.is_some()), "R10: a direct write has no holes");
         let (data, errors) = lun.write_segments(segments, until, data).await;
-        let end = DirectEnd::decide(true, &errors, || false);
-        self.end_direct(permit, &end);
-        match end {
+        match self.end_direct(permit, DirectEnd::decide(true, &errors, || false)) {
             DirectEnd::Complete => Ok(None),
             DirectEnd::Repeat => Ok(Some(data)),
             DirectEnd::InDoubt(why) => Err(Error::new(Kind::Stopped, why)),

@@ -134,7 +134,7 @@ impl DataPath {
         while self.truncate_step(guard, id, size).await? {}
         if !size.is_multiple_of(EXTENT) {
             let index = size / EXTENT;
-            let mut entry = self.current_entry(id, index).await?;
+            let mut entry = self.inodes.current_entry(id, index).await?;
             let kept = mask_of(0..(size % EXTENT).div_ceil(BLOCK_SIZE));
             let is_needed = is_thick || entry.mask & kept != 0;
             let freed = entry.deallocate(if is_needed { !kept } else { u64::MAX });

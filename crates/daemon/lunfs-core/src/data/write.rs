@@ -11,7 +11,6 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use lunfs_format::{Access, BlockNo, Content, FileKind, Tree};
 
-use super::place::Layout;
 use super::plan::{Target, writes_of};
 use super::{DataPath, INLINE_MAX, ensure_mutable, to_usize};
 use crate::chain::effect::Effect;
@@ -22,6 +21,7 @@ use crate::error::{Error, Kind, Result};
 use crate::inode::map::{BLOCK_SIZE, EXTENT, SIZE_MAX, extent_ranges};
 use crate::inode::state::InodeState;
 use crate::lock::table::WriteGuard;
+use crate::placement::Layout;
 use crate::types::{Boxed, FileId};
 
 /// Preconditions of a write.
@@ -309,7 +309,7 @@ impl DataPath {
         if end <= size {
             return Ok(());
         }
-        let entry = self.current_entry(id, size / EXTENT).await?;
+        let entry = self.inodes.current_entry(id, size / EXTENT).await?;
         let block = size % EXTENT / BLOCK_SIZE;
         if entry.mask >> block & 1 == 0 {
             return Ok(());
@@ -320,10 +320,13 @@ impl DataPath {
 
     async fn write_mapped(&self, state: &InodeState, at: u64, data: &Bytes) -> Result<()> {
         let is_stream = state.streams.borrow_mut().note(at..at + data.len() as u64) >= EXTENT;
+        self.write_with(state, Layout { is_stream, ..self.layout_for(state) }, at, data).await
+    }
+
+    /// The layout for a write that continues no stream.
+    pub(super) fn layout_for(&self, state: &InodeState) -> Layout {
         let is_exact = self.transfer_targets.borrow().values().any(|top| *top == state.id);
-        let layout =
-            Layout { is_stream, is_exact, ..self.layout_of(&self.inodes.current_ref(state.id)) };
-        self.write_with(state, layout, at, data).await
+        Layout { is_exact, ..self.layout_of(&self.inodes.current_ref(state.id)) }
     }
 
     pub(super) async fn write_with(

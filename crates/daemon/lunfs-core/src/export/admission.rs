@@ -50,6 +50,8 @@ impl BlockFile {
                     continue;
                 }
                 log.join(client, dead, self.volume.me());
+                // The new client may be unlisted, unknown, or due to learn of a failed flush.
+                self.cache.clear();
                 // After the log has the client: a crash in between must not look like a missing
                 // log. After a failure, its first change tries again.
                 drop(self.list_clients(log, None).await);

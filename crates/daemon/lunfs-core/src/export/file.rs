@@ -4,13 +4,13 @@
 //! `RAW_XATTR` is durable before it makes the file resemble an image.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_format::xattr::RAW_XATTR;
 use lunfs_format::{Access, SECTOR};
 
-use super::ahead::Streams;
 use super::boot_trace::BootTrace;
 use super::machine::{Client, Machine};
 use super::redo_log::RedoLog;
@@ -49,13 +49,10 @@ pub struct BlockFile {
     /// Of the handle. A snapshot has none, since other hosts may use or delete its disk.
     pub(super) access: Option<Access>,
     pub(super) writable: Option<Writable>,
-    /// The map for direct I/O on the core thread. A guest thread has a cache of its own.
-    pub(super) cache: Arc<MapCache>,
+    /// The map for direct I/O, on the core thread and on guest threads.
+    pub cache: Arc<MapCache>,
     /// The size last reported to clients.
     end: Cell<u64>,
-    pub(super) streams: RefCell<Streams>,
-    /// Held while holes are prepared for them.
-    pub(super) preparing: tokio::sync::Mutex<()>,
     /// The connections that are admitted, and how many more are being admitted.
     pub(super) admitted: RefCell<Vec<Option<Client>>>,
     pub(super) entering: Cell<usize>,
@@ -92,8 +89,6 @@ impl BlockFile {
             writable: None,
             cache: Arc::default(),
             end: Cell::new(0),
-            streams: RefCell::default(),
-            preparing: tokio::sync::Mutex::default(),
             admitted: RefCell::default(),
             entering: Cell::new(0),
             standbys: RefCell::default(),
@@ -157,8 +152,7 @@ impl BlockFile {
         self.is_read_only() || self.is_write_protected.get()
     }
 
-    /// Refuses new writes, or admits them again. The caller must clear the caches that it has had
-    /// filled. Acknowledged writes are still replayed and flushed.
+    /// Refuses new writes, or admits them again. Acknowledged ones are still replayed and flushed.
     pub fn set_write_protected(&self, is_protected: bool) {
         self.is_write_protected.set(is_protected);
         self.cache.clear();
@@ -204,8 +198,12 @@ impl BlockFile {
 
     /// Whether a write touches a probed sector and must be inspected first.
     pub(super) fn touches_probed_sector(&self, at: u64, len: u64) -> bool {
-        let reaches_tail = at.saturating_add(len) > self.last_sector();
-        self.probe.get().is_some() && (at < SECTOR as u64 || reaches_tail)
+        at < self.unprobed().start || at.saturating_add(len) > self.unprobed().end
+    }
+
+    /// The bytes whose writes need no inspection.
+    pub(super) fn unprobed(&self) -> Range<u64> {
+        self.probe.get().map_or(0..u64::MAX, |_| SECTOR as u64..self.last_sector())
     }
 
     fn last_sector(&self) -> u64 {

@@ -4,12 +4,11 @@
 //! journal record, for which no client waits: it follows `TIMES_DELAY` after a client's flush.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use super::BlockFile;
 use super::redo_log::{RedoLog, nanoseconds};
 use crate::error::{Error, Kind, Result};
-use crate::map_cache::{MapCache, Recall, TIMES_DELAY};
+use crate::map_cache::{Recall, TIMES_DELAY};
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
 
@@ -21,12 +20,11 @@ impl BlockFile {
     /// acknowledged.
     pub fn flush_for_client(&self) -> Boxed<'_, Result<()>> {
         Box::pin(async move {
-            self.cache.end_streak();
             let arrived = self.volume.device.now();
             if self.cache.note_flush(arrived) {
                 self.commit_times_later();
             }
-            let flushed = self.flush_without_times().await;
+            let flushed = flush_without_times(&self.volume, self.id, self.redo_log()).await;
             let Some(log) = self.redo_log() else { return flushed };
             if self.volume.has_lost_writes() {
                 // Without an error the guest would resubmit to the next daemon, whose flush may
@@ -44,10 +42,10 @@ impl BlockFile {
         })
     }
 
-    /// Lets the thread with this cache flush the LUN itself, if that is all the file needs (R43).
-    pub fn permit_flushes(&self, cache: &Arc<MapCache>) {
+    /// Lets a guest thread flush the LUN itself, if that is all the file needs (R43).
+    pub fn permit_flushes(&self) {
         if self.redo_log().is_some_and(|log| !log.has_uninformed()) {
-            self.volume.data.mark_if_clean(self.id, cache);
+            self.volume.data.mark_if_clean(self.id, &self.cache);
         }
     }
 
@@ -76,16 +74,27 @@ impl BlockFile {
         })
     }
 
-    async fn flush_without_times(&self) -> Result<()> {
-        let flush = self.redo_log().map(|log| (log, log.start_flush(self.volume.device.now())));
-        self.volume.data.sync_own_data(self.id).await?;
-        flush.into_iter().for_each(|(log, flush)| log.flushed(flush, None));
-        Ok(())
+    /// Starts a flush in the background once the log is half full, so that no write waits for one.
+    pub(super) fn flush_if_due(&self) {
+        let Some(log) = self.redo_log().filter(|log| log.begin_background_flush()) else { return };
+        let (id, log) = (self.id, Rc::clone(log));
+        self.volume.lifecycle.spawn(&self.volume.weak, |volume| async move {
+            // A client's next flush, or the write that finds the log full, reports any failure.
+            let _ = flush_without_times(&volume, id, Some(&log)).await;
+            log.end_background_flush();
+        });
     }
 
     fn skew(&self) -> u64 {
         if self.is_shared() && self.volume.key().is_some() { SKEW_MAX } else { 0 }
     }
+}
+
+async fn flush_without_times(volume: &Volume, id: FileId, log: Option<&Rc<RedoLog>>) -> Result<()> {
+    let flush = log.map(|log| (log, log.start_flush()));
+    volume.data.sync_own_data(id).await?;
+    flush.into_iter().for_each(|(log, flush)| log.flushed(flush, None));
+    Ok(())
 }
 
 async fn flush_with_times(
@@ -95,7 +104,7 @@ async fn flush_with_times(
     skew: u64,
     recall: Recall,
 ) -> Result<()> {
-    let (flush, is_changed) = (log.start_flush(volume.device.now()), log.take_changed());
+    let (flush, is_changed) = (log.start_flush(), log.take_changed());
     if volume.data.note_cached_writes(id).await {
         // Those writes may go on, and the log does not learn of them.
         log.note_changed();

@@ -3,10 +3,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use tokio::sync::mpsc::UnboundedSender;
-
-use crate::env::{Bytes, IoFuture};
+pub use crate::log_buffer::LogFile;
+pub use crate::log_buffer::layout::LogLayout;
 
 /// A process that connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,48 +49,12 @@ pub trait Machine {
     fn process_name(&self, pid: u64) -> Option<String>;
     /// How many flushes of the LUN had failed on this machine when this daemon opened it.
     fn failed_flushes(&self) -> u64;
-    /// The size of each half of a log, which is the same for all daemons.
-    fn half_len(&self) -> u64;
+    /// The sizes in a log.
+    fn log_layout(&self) -> LogLayout;
     /// The logs of all daemons, dead or alive.
     fn logs(&self) -> Vec<PathBuf>;
     /// `None`: the log is missing, or another daemon has its lock.
-    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Box<dyn LogFile>>>;
+    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>>;
     /// Removes a log, if it exists.
     fn remove_log(&self, path: &Path) -> io::Result<()>;
-    /// Runs the task after those that are ready, and also after a self-fence.
-    fn spawn_appender(&self, task: IoFuture<()>);
-}
-
-/// An open log. A write is visible to all daemons when it returns.
-pub trait LogFile {
-    /// Reads from the start, up to the end of the file or `len_max`.
-    fn read(&self, len_max: u64) -> io::Result<Vec<u8>>;
-    /// Writes within one page, atomically.
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Writes batches in order until one fails, and sends the result of each. A batch that fails,
-    /// or during which the daemon dies, may be written up to any byte.
-    fn append(&self, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>);
-    /// Sets the size.
-    fn truncate(&self, len: u64) -> io::Result<()>;
-    /// Zeroes a range, and frees its memory.
-    fn free(&self, at: u64, len: u64) -> io::Result<()>;
-    /// Whether the log should leave the remaining memory to other programs.
-    fn is_short_of_space(&self) -> io::Result<bool>;
-}
-
-/// Consecutive entries for one system call.
-pub struct Batch {
-    /// The offset of the first.
-    pub at: u64,
-    /// The size of all.
-    pub len: u64,
-    /// The fields and the data of each. The first field follows the data again.
-    pub(super) entries: Vec<([[u8; 8]; 4], Bytes)>,
-}
-
-impl Batch {
-    /// Its bytes in order, in at most 768 parts.
-    pub fn parts(&self) -> impl Iterator<Item = &[u8]> {
-        self.entries.iter().flat_map(|(fields, data)| [fields.as_flattened(), data, &fields[0]])
-    }
 }

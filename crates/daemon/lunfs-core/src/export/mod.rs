@@ -21,7 +21,6 @@
 //! | file | job |
 //! |---|---|
 //! | `machine` | the traits for processes, and for files that outlive a daemon |
-//! | `ahead` | prepares holes for a stream of first writes |
 //! | `redo_log/` | the log of acknowledged but unflushed changes |
 //! | `file` | `BlockFile`: one export's handle of a file |
 //! | `write` | the choice between the two paths, and logged changes (R23) |
@@ -32,7 +31,6 @@
 //! | `handles/` | the same for processes that open an export as a file |
 
 mod admission;
-mod ahead;
 mod boot_trace;
 mod file;
 mod flush;

@@ -3,15 +3,15 @@
 //! | path | for | after the daemon's death |
 //! |---|---|---|
 //! | direct | overwrites of committed blocks that the redo log does not name | the LUN has it |
-//! | logged | every other change | the next daemon replays its entry |
+//! | direct and logged | other writes that need no read | the next daemon replays its entry |
+//! | copied and logged | every other change | the same |
 //! | flushed | the same, of a shared export, without a log, or beyond the end | it is durable |
 //!
-//! The entry is written while the LUN executes the change. A crash between the two leaves one
-//! without the other, which is harmless: the client has no acknowledgement, and resubmits.
+//! The entry is published after the LUN has executed the change. A crash between the two is
+//! harmless: the client has no acknowledgement, and resubmits.
 
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use lunfs_format::Access;
 
@@ -22,8 +22,12 @@ use crate::data::direct::DirectIo;
 use crate::data::transfer::{DirectLun, DirectPermit, is_whole_blocks};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
-use crate::map_cache::{CacheMiss, MapCache, Route, are_inside};
+use crate::log_buffer::Entry;
+use crate::map_cache::{FileIo, Route, WriteTerms, are_inside};
 use crate::types::{Boxed, Fallocate};
+
+/// Loads for one request. Only its first attempt shows which blocks a write needs.
+const LOADS_MAX: usize = 3;
 
 impl BlockFile {
     /// Writes within the file's size, directly if `lun` is given and the range allows it. Returns
@@ -39,15 +43,15 @@ impl BlockFile {
         }
         let range = at..at.saturating_add(data.as_ref().len() as u64);
         if let Some(lun) = lun.filter(|_| self.volume.data.is_whole_sectors(&range))
-            && let Some(permit) = self.permit_overwrite(&range).await?
+            && let Some(permit) = self.permit(range, true).await?
         {
-            // Boxed, since it would bloat the future of every first write.
-            match Box::pin(self.overwrite(lun, permit, range.clone(), data)).await? {
-                Some(unwritten) => data = unwritten,
-                None => return Ok(true),
+            let unwritten = self.volume.data.write_direct(lun, permit, data).await?;
+            if self.cache.begin_replenishing() {
+                self.replenish().await;
             }
+            let Some(unwritten) = unwritten else { return Ok(true) };
+            data = unwritten;
         }
-        self.prepare_ahead(&range).await;
         self.change_logged(Change::Write { at, bytes: Bytes::from_owner(data) }).await?;
         Ok(false)
     }
@@ -72,70 +76,73 @@ impl BlockFile {
         if !is_whole_blocks(&range) {
             return Ok(None);
         }
-        let data = &self.volume.data;
-        if let Some(cached) = self.cache.begin(range.clone(), false, self.volume.device.now()) {
-            return data.read_direct(lun, DirectPermit::Cached(cached)).await;
-        }
-        let permit = self.map_direct(&self.cache, range.clone(), false).await?;
-        let Some(permit) = permit else { return Ok(None) };
-        let read = data.read_direct(lun, permit).await?;
-        self.load_cache(&self.cache, CacheMiss { range, is_write: false }).await;
-        Ok(read)
+        let Some(permit) = self.permit(range, false).await? else { return Ok(None) };
+        self.volume.data.read_direct(lun, permit).await
     }
 
-    /// `None`: the write must be logged.
-    async fn permit_overwrite(&self, range: &Range<u64>) -> Result<Option<DirectPermit>> {
-        // The cache drops an extent only when a logged write to it completes.
-        let is_unlogged = || self.log().is_range_durable(range.start, range.end - range.start);
-        match self.cache.route(range.clone(), true, self.volume.device.now()) {
-            Route::Cached(cached) if is_unlogged() => {
-                return Ok(Some(DirectPermit::Cached(cached)));
-            }
-            Route::Logged => return Ok(None),
-            // Dropped before the lookup, which may wait for its recall.
-            other => drop(other),
+    /// The steps of a guest thread before its direct I/O. `None`: the request must be copied.
+    pub async fn permit(&self, range: Range<u64>, is_write: bool) -> Result<Option<DirectPermit>> {
+        match self.cache.route(range.clone(), is_write, self.volume.device.now()) {
+            Route::Cached(cached) => Ok(Some(DirectPermit::Cached(cached))),
+            Route::LookUp => self.map_direct(FileIo { range, is_write }).await,
+            Route::Core => Ok(None),
         }
-        self.map_direct(&self.cache, range.clone(), true).await
     }
 
-    /// Returns the data if it must be logged after all.
-    async fn overwrite<L: DirectLun>(
-        &self,
-        lun: &L,
-        permit: DirectPermit,
-        range: Range<u64>,
-        data: L::Buffer,
-    ) -> Result<Option<L::Buffer>> {
-        let has_missed = matches!(permit, DirectPermit::Mapped(_));
-        let unwritten = self.volume.data.write_direct(lun, permit, data).await?;
-        if has_missed {
-            self.load_cache(&self.cache, CacheMiss { range, is_write: true }).await;
-        }
-        Ok(unwritten)
-    }
-
-    /// Maps a range that has missed `cache` for direct I/O. `None`: the caller must copy it.
-    pub fn map_direct<'a>(
-        &'a self,
-        cache: &'a Arc<MapCache>,
-        range: Range<u64>,
-        is_write: bool,
-    ) -> Boxed<'a, Result<Option<DirectPermit>>> {
+    /// Permits direct I/O that has missed the cache. `None`: the caller must copy it.
+    pub fn map_direct(&self, io: FileIo) -> Boxed<'_, Result<Option<DirectPermit>>> {
         Box::pin(async move {
-            let direct = self.look_up(range.clone(), is_write).await?;
-            match direct {
-                Some(_) if is_write => cache.end_streak(),
-                None if is_write => cache.extend_streak(),
-                Some(_) | None => {}
+            for _ in 0..LOADS_MAX {
+                self.load_cache(&io).await;
+                match self.cache.route_again(&io, self.volume.device.now()) {
+                    Route::Cached(cached) => return Ok(Some(DirectPermit::Cached(cached))),
+                    Route::Core => return Ok(None),
+                    Route::LookUp if io.is_write && self.cache.pool.is_low() => {}
+                    Route::LookUp => break,
+                }
             }
+            let direct = self.look_up(io.range.clone(), io.is_write).await?;
             // A read-only export has no commit that could wait for its reads.
-            Ok(direct.map(|direct| match is_write || self.is_read_only() {
+            Ok(direct.map(|direct| match io.is_write || self.is_read_only() {
                 true => direct.into(),
-                false => DirectPermit::Cached(direct.into_cached_read(cache, range)),
+                false => DirectPermit::Cached(direct.into_cached_read(&self.cache, io.range)),
             }))
         })
     }
 
+    /// Follows `MapCache::begin_replenishing`: provides blocks and room for further first writes.
+    /// The caller has no permit, for which the guards could wait.
+    pub fn replenish(&self) -> Boxed<'_, ()> {
+        Box::pin(async move {
+            self.flush_if_due();
+            self.load_cache(&FileIo { range: 0..0, is_write: true }).await;
+            self.cache.end_replenishing();
+        })
+    }
+
+    async fn load_cache(&self, io: &FileIo) {
+        // Each read of a read-only export must first write back the pages of local mappings.
+        let Some(log) = self.redo_log() else { return };
+        let (data, terms) = (&self.volume.data, || self.write_terms(log));
+        // The lookup or the copy that follows reports any failure.
+        let _ = data.load_cache_as(Effect::ClientWrite, self.id, &self.cache, io, &terms).await;
+        if io.is_write {
+            log.note_changed();
+        }
+    }
+
+    /// `None`: each write must pass the core.
+    fn write_terms(&self, log: &RedoLog) -> Option<WriteTerms> {
+        let may_write = log.is_listed()
+            && (log.owns_file() || self.is_shared())
+            && !self.refuses_writes()
+            && !self.incoming.is_due();
+        let may_log = !self.is_shared() && log.is_armed() && log.knows_all_clients();
+        let (range, log) = (self.unprobed(), Some(log.buffer.clone()));
+        may_write.then_some(WriteTerms { range, log, may_log })
+    }
+
+    /// Permits one request that the cache does not take.
     async fn look_up(&self, range: Range<u64>, is_write: bool) -> Result<Option<DirectIo>> {
         let (at, len) = (range.start, range.end - range.start);
         let needs_log = || is_write && self.divert_direct_write(at, len);
@@ -143,9 +150,6 @@ impl BlockFile {
         let is_refused = is_write && self.refuses_writes();
         if self.access.is_none() || is_refused || needs_log() || is_probed() {
             return Ok(None);
-        }
-        if is_write {
-            self.prepare_ahead(&range).await;
         }
         self.write_back_mappings(at, len).await;
         let direct = match is_write {
@@ -174,32 +178,11 @@ impl BlockFile {
         let log = self.log();
         let needs_log = if self.is_shared() {
             log.note_changed();
-            !log.is_range_durable(at, len)
+            !log.buffer.is_range_durable(at, len)
         } else {
             log.divert_direct_write(at, len)
         };
         needs_log || !log.is_listed()
-    }
-
-    /// Caches the map around a range that a client has just read or overwritten.
-    pub fn load_cache<'a>(&'a self, cache: &'a Arc<MapCache>, miss: CacheMiss) -> Boxed<'a, ()> {
-        Box::pin(async move {
-            // Each read of a read-only export must first write back the pages of local mappings.
-            let Some(log) = self.redo_log() else { return };
-            let may_write = |Range { start, end }| {
-                (log.owns_file() || self.is_shared())
-                    && !self.refuses_writes()
-                    && log.is_range_durable(start, end - start)
-                    && !self.touches_probed_sector(start, end - start)
-            };
-            let (data, is_write) = (&self.volume.data, miss.is_write);
-            self.streams.borrow_mut().total += cache.take_written();
-            // The next request for the range reports any failure.
-            let _ = data.load_cache_as(Effect::ClientWrite, self.id, cache, miss, &may_write).await;
-            if is_write {
-                log.note_changed();
-            }
-        })
     }
 
     fn log(&self) -> &Rc<RedoLog> {
@@ -219,39 +202,32 @@ impl BlockFile {
             self.keep_raw(at, bytes).await?;
         }
         let entry = self.begin_entry(&change).await?;
-        let changed = self.apply(change, Effect::ClientWrite).await;
-        let mut is_logged = false;
-        if let Some(sequence) = entry {
-            is_logged = log.wait_until_appended(sequence).await;
-            log.end(sequence, changed.is_ok());
+        self.apply(change, Effect::ClientWrite).await?;
+        if entry.is_some_and(Entry::publish) {
+            self.flush_if_due();
+            return Ok(());
         }
-        changed?;
-        if !is_logged {
-            // Older entries for the range must be durable too, or their replay would overwrite this
-            // change.
-            self.flush_through(log.last_of(at, len)).await?;
-        } else if log.is_flush_due(&*self.volume.device.env.clock) {
-            self.flush().await?;
-        }
-        Ok(())
+        // Older entries for the range must be durable too, or their replay would overwrite this
+        // change.
+        self.flush_through(log.buffer.last_of(at, len)).await
     }
 
     /// Begins the entry of a change that is about to start. `None`: it must be flushed. Each
     /// round waits for a flush or a change, which frees room unless other writers take it first.
-    async fn begin_entry(&self, change: &Change) -> Result<Option<u64>> {
+    async fn begin_entry(&self, change: &Change) -> Result<Option<Entry>> {
         let log = self.log();
         loop {
-            let ended = log.ended.notified();
+            let ended = log.buffer.ended.notified();
             if (self.is_shared() || !log.is_armed()) && !Box::pin(self.prepare_log()).await? {
                 return Ok(None);
             }
-            // After a crash before it fails, the file could grow unnoted, and the replay succeed.
+            // The file could grow unnoted after a crash, and the replay would change those bytes.
             if log.is_beyond_end(change) {
                 log.note_changed();
                 return Ok(None);
             }
             match log.begin(change) {
-                Ok(Some(sequence)) => return Ok(Some(sequence)),
+                Ok(Some(entry)) => return Ok(Some(entry)),
                 Ok(None) if log.has_unflushed() => self.flush().await?,
                 // The log is full of changes in flight.
                 Ok(None) => ended.await,
@@ -303,7 +279,13 @@ impl BlockFile {
         let fallocate = |mode| data.fallocate_as(effect, self.id, at, len, mode);
         match change {
             Change::Write { at, bytes } => data.write_within_size(self.id, at, bytes, effect).await,
-            Change::Zero { allocate: false, .. } => fallocate(Fallocate::PunchHole).await,
+            Change::Zero { allocate: false, .. } => {
+                let range = at..at.saturating_add(len);
+                match Box::pin(data.try_trim_shared(effect, self.id, range)).await? {
+                    true => Ok(()),
+                    false => fallocate(Fallocate::PunchHole).await,
+                }
+            }
             Change::Zero { allocate: true, .. } => {
                 fallocate(Fallocate::ZeroRange { keep_size: true }).await?;
                 fallocate(Fallocate::Allocate { keep_size: true }).await
@@ -314,7 +296,7 @@ impl BlockFile {
     /// Flushes until an entry is durable: at most once more than changes before it are in flight.
     async fn flush_through(&self, sequence: u64) -> Result<()> {
         loop {
-            let ended = self.log().ended.notified();
+            let ended = self.log().buffer.ended.notified();
             self.flush().await?;
             if self.log().is_durable(sequence) {
                 return Ok(());

@@ -81,8 +81,9 @@ impl Inodes {
         if state.has_cached_writes.get() {
             let go_on = state.extent_guards.map_caches.close_idle(self.device.now());
             state.has_cached_writes.set(go_on);
-            if go_on {
-                self.wake_write_back();
+            match go_on {
+                true => self.wake_write_back(),
+                false => drop(state.loan.take()),
             }
             state.written.set(Some(self.device.flushes_begun()));
             let now = self.device.wall();

@@ -44,7 +44,7 @@ impl ExtentGuards {
 
     pub async fn exclusive(&self, index: u64) -> ExtentGuard {
         let guard = self.of(index).write_owned().await;
-        self.map_caches.forget(&extent_bytes(index));
+        self.map_caches.forget(index);
         self.map_caches.drain_writes(&extent_bytes(index)).await;
         ExtentGuard::Exclusive(guard)
     }

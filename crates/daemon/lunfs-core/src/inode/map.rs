@@ -1,50 +1,20 @@
-//! The extent map of a file: its units and entries.
+//! The entries of the extent map of a file.
 
 pub(crate) use lunfs_format::mask_of;
-use lunfs_format::{BLOCK, MapEntry, Tree};
+use lunfs_format::{MapEntry, Tree};
 
 use crate::error::{Error, Result};
 use crate::store::tree::{self, NodeStore, NodeStoreMut};
 use crate::types::FileId;
+pub(crate) use crate::units::{
+    BLOCK_SIZE, EXTENT, ExtentRange, block_range, extent_bytes, extent_ranges,
+};
 
-/// Extent size in bytes.
-pub(crate) const EXTENT: u64 = 64 * BLOCK_SIZE;
-/// Block size in bytes.
-pub(crate) const BLOCK_SIZE: u64 = BLOCK as u64;
 /// Maximum file size.
 pub(crate) const SIZE_MAX: u64 = lunfs_format::SIZE_MAX;
 
-/// A byte range within one extent.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExtentRange {
-    /// Extent number.
-    pub index: u64,
-    /// Start offset within the extent.
-    pub from: u64,
-    /// End offset, exclusive.
-    pub to: u64,
-}
-
 /// Maximum size of an inline map in bytes.
 pub const MAP_INLINE: usize = 2000;
-
-/// The extents that a byte range touches.
-pub(crate) fn extent_ranges(at: u64, len: u64) -> impl Iterator<Item = ExtentRange> {
-    let end = at + len;
-    (at / EXTENT..end.div_ceil(EXTENT)).map(move |index| {
-        let start = index * EXTENT;
-        ExtentRange { index, from: at.max(start) - start, to: end.min(start + EXTENT) - start }
-    })
-}
-
-/// The bytes of an extent within its file.
-pub(crate) fn extent_bytes(index: u64) -> std::ops::Range<u64> {
-    index * EXTENT..(index + 1) * EXTENT
-}
-
-pub(crate) fn block_range(from: u64, to: u64) -> std::ops::Range<u64> {
-    from / BLOCK_SIZE..to.div_ceil(BLOCK_SIZE)
-}
 
 /// Looks up an extent, ignoring pending changes.
 pub(crate) async fn lookup_entry(

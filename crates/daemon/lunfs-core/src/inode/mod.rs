@@ -11,7 +11,7 @@
 //! | `view` | locked and optimistic reads |
 //! | `handles` | open handles, local and remote |
 //! | `extent_guards` | per-extent locks for concurrent writes |
-//! | `streams` | recognising sequential writes |
+//! | `lending` | taking over the first writes of a map cache |
 //! | `page_cache` | coherence with the kernel's page cache |
 //! | `kernel_cache` | names, attributes and pages that the kernel may cache |
 //!
@@ -23,12 +23,12 @@ mod durability;
 pub(crate) mod extent_guards;
 pub(crate) mod handles;
 mod kernel_cache;
+mod lending;
 pub(crate) mod map;
 pub(crate) mod page_cache;
 pub(crate) mod pending_extent;
 pub(crate) mod redo;
 pub(crate) mod state;
-mod streams;
 pub(crate) mod view;
 mod write_back;
 
@@ -125,6 +125,7 @@ impl Inodes {
                     streams: RefCell::default(),
                     direct_writes: Cell::new(0),
                     has_cached_writes: Cell::new(false),
+                    loan: RefCell::default(),
                     logged: RefCell::default(),
                     last_record: Cell::new(0),
                     remote: Cell::default(),

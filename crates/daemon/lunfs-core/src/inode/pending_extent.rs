@@ -72,6 +72,14 @@ impl PendingExtent {
         self.entry.runs.clear();
     }
 
+    /// Takes an entry without new data, which frees these runs.
+    pub fn reduce_to(&mut self, entry: MapEntry, freed: Vec<MapRun>) {
+        assert!(freed.iter().all(|run| run.mask() & self.reserved_mask == 0), "they are logged");
+        self.replaced.extend(freed);
+        // R10: it may hide backing blocks only because its newest blocks cover them.
+        (self.entry, self.newest) = (entry, None);
+    }
+
     /// The first blocks of the runs that logging it allocates or frees.
     pub fn changed_runs(&self) -> impl Iterator<Item = BlockNo> {
         let reserved = self.reserved.iter().map(|space| space.start);
@@ -150,6 +158,14 @@ mod tests {
             let extent = extent(is_write, epochs);
             assert_eq!([1, 2, 3, 4].map(|flushed| extent.loggable(flushed)), by_flushed);
         }
+    }
+
+    /// Without block 2, the entry would hide the backing block that it covers.
+    #[test]
+    fn a_trimmed_extent_is_not_split() {
+        let mut extent = extent(true, &[2]);
+        extent.reduce_to(MapEntry { zeroes: u64::MAX, ..extent.entry.clone() }, Vec::new());
+        assert_eq!([2, 3].map(|flushed| extent.loggable(flushed)), [NeedsFlush, All]);
     }
 
     #[test]

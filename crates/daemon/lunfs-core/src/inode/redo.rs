@@ -14,6 +14,7 @@ use std::rc::{Rc, Weak};
 use lunfs_format::FileKind;
 
 use super::Inodes;
+use crate::env::Instant;
 use crate::error::Result;
 use crate::lock::table::WriteGuard;
 use crate::types::FileId;
@@ -27,6 +28,8 @@ pub(crate) trait Redo {
     fn disarm(&self) -> u64;
     /// Keeps the entries before `sequence` from being replayed.
     fn discard_before(&self, sequence: u64) -> Result<()>;
+    /// Frees the memory that it has not needed for some time.
+    fn trim(&self, now: Instant);
 }
 
 impl Inodes {
@@ -64,6 +67,11 @@ impl Inodes {
             Some(top) if self.state(top).is_dirty() => Ok(()),
             _ => self.empty_redo_log(file, guard).await,
         }
+    }
+
+    pub(crate) fn trim_redo_logs(&self) {
+        let logs = self.redo_logs.borrow();
+        logs.values().filter_map(Weak::upgrade).for_each(|log| log.trim(self.device.now()));
     }
 
     /// Empties all logs. The unmount has made every change durable.

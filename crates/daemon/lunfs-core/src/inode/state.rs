@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
 
-use lunfs_format::{BlockNo, Holder, Inode, Lock};
+use lunfs_format::{BlockNo, Holder, Inode, Lock, MapEntry};
 
 use super::extent_guards::ExtentGuards;
 use super::handles::Handles;
-use super::pending_extent::PendingExtent;
-use super::streams::Streams;
+use super::pending_extent::{NewestBlocks, PendingExtent};
+use crate::placement::Streams;
+use crate::store::allocate::loan::Loan;
 use crate::types::FileId;
 
 /// Bounds on the pending extents of one file.
@@ -28,7 +29,7 @@ pub struct WriteBackLimits {
 
 impl Default for WriteBackLimits {
     fn default() -> WriteBackLimits {
-        WriteBackLimits { pending: 8192, per_transaction: 48, commit_each: false }
+        WriteBackLimits { pending: 32768, per_transaction: 48, commit_each: false }
     }
 }
 
@@ -92,6 +93,8 @@ pub struct InodeState {
     /// A map cache accepts writes, or has since the last write-back, so any moment since may have
     /// been that of the last write.
     pub has_cached_writes: Cell<bool>,
+    /// The blocks that such a cache has for first writes (`lending.rs`).
+    pub(super) loan: RefCell<Option<Rc<Loan>>>,
     /// The record that changes an extent's entry, or a size within it. Kept until it is durable.
     pub logged: RefCell<BTreeMap<u64, u64>>,
     /// The record of its last write-back.
@@ -101,20 +104,26 @@ pub struct InodeState {
 }
 
 impl InodeState {
-    /// Whether a pending extent has a reservation in the group with this lock.
+    pub(crate) fn loan(&self) -> Option<Rc<Loan>> {
+        self.loan.borrow().clone()
+    }
+
+    /// Whether its loan or a pending extent has a reservation in the group with this lock.
     pub fn reserves_in(&self, group: BlockNo) -> bool {
-        self.pending.borrow().as_ref().is_some_and(|p| {
-            p.extents
-                .values()
-                .flat_map(|d| d.reserved.iter().chain(&d.outgrown))
-                .any(|r| r.guard.entry.addr == group)
-        })
+        self.loan().is_some_and(|loan| loan.reserves_in(group))
+            || self.pending.borrow().as_ref().is_some_and(|p| {
+                p.extents
+                    .values()
+                    .flat_map(|d| d.reserved.iter().chain(&d.outgrown))
+                    .any(|r| r.guard.entry.addr == group)
+            })
     }
 
     /// The change in the block count from all pending extents.
     pub fn growth(&self) -> i64 {
         let pending = self.pending.borrow();
-        pending.as_ref().map_or(0, |p| p.extents.values().map(PendingExtent::growth).sum())
+        let queued = self.loan().map_or(0, |loan| loan.cache.growth()) as i64;
+        queued + pending.as_ref().map_or(0, |p| p.extents.values().map(PendingExtent::growth).sum())
     }
 
     /// Whether the extent has left runs that are still logged as its own.
@@ -124,15 +133,22 @@ impl InodeState {
         extent.is_some_and(|extent| !extent.replaced.is_empty())
     }
 
+    /// The blocks of an extent whose space no transaction has allocated yet.
+    pub fn reserved_mask(&self, index: u64) -> u64 {
+        let pending = self.pending.borrow();
+        pending.as_ref().and_then(|p| p.extents.get(&index)).map_or(0, |it| it.reserved_mask)
+    }
+
     /// Whether a write-back would free runs or give up reservations.
     pub fn frees_runs(&self) -> bool {
         let has_left = |extent: &PendingExtent| extent.replaced.len() + extent.outgrown.len() > 0;
         self.pending.borrow().as_ref().is_some_and(|p| p.extents.values().any(has_left))
     }
 
-    /// The number of pending extents.
+    /// The number of pending extents, and of those whose changes a map cache has queued.
     pub fn pending_extents(&self) -> usize {
-        self.pending.borrow().as_ref().map_or(0, |p| p.extents.len())
+        let queued = self.loan().map_or(0, |loan| loan.cache.changed_count());
+        queued + self.pending.borrow().as_ref().map_or(0, |p| p.extents.len())
     }
 
     /// Whether changes are pending.
@@ -151,8 +167,24 @@ impl InodeState {
 
     /// Discards pending changes and their reservations. The caller holds the write guard.
     pub fn discard_changes(&self) {
-        drop(self.pending.take());
+        drop((self.pending.take(), self.loan.take()));
         self.has_cached_writes.set(false);
+    }
+
+    /// Edits an extent for a write that completed in `flush_epoch`. Unless it is pending, its entry
+    /// is `old`.
+    pub fn write_extent<T>(
+        &self,
+        index: u64,
+        old: MapEntry,
+        flush_epoch: u64,
+        current: impl FnOnce() -> Inode,
+        edit: impl FnOnce(&mut PendingExtent) -> T,
+    ) -> T {
+        self.mapped.set(Some(flush_epoch));
+        let newest = Some(NewestBlocks { mask: 0, earlier_epoch: None });
+        let unchanged = || PendingExtent { newest, ..PendingExtent::new(old, flush_epoch) };
+        self.change(current, |p| edit(p.extents.entry(index).or_insert_with(unchanged)))
     }
 
     /// Edits the pending state, initialised from `current` if the inode is clean.

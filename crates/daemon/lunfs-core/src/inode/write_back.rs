@@ -27,6 +27,9 @@ use crate::types::FileId;
 /// Journal images reserved per pending extent. If each changes a separate tree path, fewer extents
 /// fit a transaction.
 const IMAGES_PER_EXTENT: u64 = 3;
+/// A file with a loan and more pending extents than this skips so many periodic write-backs.
+const SCATTERED_EXTENTS: usize = 256;
+const POSTPONED_MAX: u32 = 10;
 
 impl Inodes {
     /// Waits for a flush later than the first `flush_epoch` flushes. Concurrent callers share one.
@@ -73,7 +76,13 @@ impl Inodes {
 
     /// Flushes the data of a file's pending extents, then locks it if it has pending changes.
     async fn flush_and_lock(&self, id: FileId, recall: Recall) -> Result<Option<WriteGuard>> {
-        let mapped = self.states.borrow().get(&id).and_then(|state| state.mapped.get());
+        let state = self.states.borrow().get(&id).cloned();
+        if let Some(state) = state.as_ref().filter(|state| state.loan().is_some())
+            && let Some(_guard) = self.locks.shared_if_held(id.into()).await
+        {
+            self.take_changes(state).await?;
+        }
+        let mapped = state.and_then(|state| state.mapped.get());
         if let Some(flush_epoch) = mapped.filter(|epoch| !self.device.is_flushed_after(*epoch)) {
             self.flush_data(flush_epoch).await?;
         }
@@ -118,6 +127,7 @@ impl Inodes {
     }
 
     async fn write_back_pending(&self, state: &InodeState) -> Result<()> {
+        self.take_changes(state).await?;
         self.collect_cached_writes(state);
         if let Some(flush_epoch) = self.epoch_to_flush(state) {
             // R10: a crash before this flush completes may lose the data, but no record references
@@ -258,9 +268,7 @@ impl Inodes {
         tx.apply();
         self.note_logged(state, &indices, sizes);
         put_back(state, newest);
-        if state.pending_extents() == 0 {
-            *state.pending.borrow_mut() = None;
-        }
+        state.pending.borrow_mut().take_if(|p| p.extents.is_empty());
         Ok(more)
     }
 
@@ -270,13 +278,32 @@ impl Inodes {
 
     /// Writes back every file with pending changes, with space from other hosts if need be.
     pub(crate) async fn write_back_with_space(&self) -> Result<()> {
-        self.store.retry_for_space(async || self.write_back_dirty().await).await
+        self.store.retry_for_space(async || self.write_back_dirty(&[]).await).await
     }
 
-    /// Writes back all dirty files, continuing after errors. Returns the first error.
-    async fn write_back_dirty(&self) -> Result<()> {
-        let dirty: Vec<FileId> =
-            self.states.borrow().values().filter(|i| i.is_dirty()).map(|i| i.id).collect();
+    /// The same, but lets the first writes of a busy guest accumulate in its redo log. Each
+    /// write-back logs whole leaves, and scattered writes to a large disk change most of them.
+    pub(crate) async fn write_back_periodically(&self) -> Result<()> {
+        let postpones = |state: &&Rc<InodeState>| {
+            let Some(loan) = state.loan() else { return false };
+            let waits = state.pending_extents() > SCATTERED_EXTENTS
+                && loan.postponed.get() < POSTPONED_MAX
+                && !state.frees_runs();
+            loan.postponed.set(if waits { loan.postponed.get() + 1 } else { 0 });
+            waits
+        };
+        let postponed =
+            Vec::from_iter(self.states.borrow().values().filter(postpones).map(|it| it.id));
+        if !postponed.is_empty() {
+            self.wake_write_back();
+        }
+        self.store.retry_for_space(async || self.write_back_dirty(&postponed).await).await
+    }
+
+    /// Writes back all other dirty files, continuing after errors. Returns the first error.
+    async fn write_back_dirty(&self, except: &[FileId]) -> Result<()> {
+        let is_due = |state: &&Rc<InodeState>| state.is_dirty() && !except.contains(&state.id);
+        let dirty = Vec::from_iter(self.states.borrow().values().filter(is_due).map(|it| it.id));
         let mut first = Ok(());
         for id in dirty {
             match self.write_back_unless_deleted(id).await {

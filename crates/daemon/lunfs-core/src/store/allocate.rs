@@ -15,6 +15,7 @@
 //! | `bulk` | acquiring and releasing many groups at once, and long reservations |
 //! | `headroom` | space withheld for metadata, root and journals |
 //! | `limit` | initialising more groups |
+//! | `loan` | lending blocks to the thread of a guest |
 //! | `reclaim` | getting space from orphans and other hosts |
 //! | `unmap` | giving free space back to the storage |
 
@@ -23,6 +24,7 @@ mod bulk;
 pub(super) mod figure;
 mod headroom;
 mod limit;
+pub(crate) mod loan;
 pub(super) mod reclaim;
 mod summary;
 #[cfg(test)]
@@ -31,7 +33,7 @@ pub(super) mod unmap;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::rc::Weak;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -44,6 +46,7 @@ use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::lock::suspects::group_at;
 use crate::lock::table::{LockId, LockKind, ReadGuard};
+pub(crate) use crate::placement::Purpose;
 
 /// Groups read per search, and concurrently.
 const SEARCH_MAX: usize = 4096;
@@ -296,7 +299,7 @@ pub struct Reservation {
     /// The birth of an object that is stored in these blocks.
     pub birth: u64,
     /// Blocks the release of the group.
-    pub guard: ReadGuard,
+    pub guard: Rc<ReadGuard>,
     store: Weak<Store>,
     committed: bool,
 }
@@ -305,6 +308,14 @@ impl Reservation {
     /// The blocks are in use by a finished transaction.
     pub fn commit(mut self) {
         self.committed = true;
+    }
+
+    /// Keeps the first `len` blocks, and returns the others.
+    fn split_off(&mut self, len: u64) -> Reservation {
+        assert!(0 < len && len < self.len && !self.committed);
+        let (start, rest) = (self.start.plus(len), std::mem::replace(&mut self.len, len) - len);
+        let (guard, store) = (Rc::clone(&self.guard), self.store.clone());
+        Reservation { start, len: rest, birth: self.birth, guard, store, committed: false }
     }
 }
 
@@ -316,17 +327,6 @@ impl Drop for Reservation {
             store.alloc.borrow_mut().unreserve(self.start, self.len);
         }
     }
-}
-
-/// The class of an allocation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// Data, files, names and attributes. The request may be refused, and leaves the headroom free.
-    New,
-    /// What a trim needs to hide the data of a backing layer. May use half the headroom.
-    Trim,
-    /// Metadata for an acknowledged write or a deletion. May use the headroom.
-    Metadata,
 }
 
 impl Store {
@@ -396,7 +396,7 @@ impl Store {
             start: lock.plus(u64::from(offset)),
             len: u64::from(request.len),
             birth,
-            guard,
+            guard: Rc::new(guard),
             store: self.weak.clone(),
             committed: false,
         })

@@ -66,6 +66,8 @@ pub struct Store {
     pub(crate) cache: RefCell<Cache>,
     /// Free space.
     alloc: RefCell<Allocator>,
+    /// Its part that guest threads have borrowed.
+    loans: RefCell<Vec<Weak<allocate::loan::Loan>>>,
     /// This host's journal, once it has joined.
     journal: OnceCell<Rc<Journal>>,
     /// This host's orphan list, once it has joined.
@@ -97,6 +99,7 @@ impl Store {
             reaper,
             cache: RefCell::default(),
             alloc: RefCell::new(Allocator::new(base.sb.geometry(), 0)),
+            loans: RefCell::default(),
             journal: OnceCell::default(),
             orphan_list: OnceCell::default(),
             reaping: Mutex::default(),

@@ -8,11 +8,12 @@ use std::ops::Range;
 
 use super::Disks;
 use super::snapshot::no_snapshot;
-use crate::chain::lookup::{Chain, REGION};
+use crate::chain::lookup::Chain;
 use crate::error::Result;
 use crate::inode::map::EXTENT;
 use crate::lock::table::{ReadGuard, WriteGuard};
 use crate::types::FileId;
+use crate::units::REGION;
 
 /// The current state of a disk, or one of its snapshots.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{join, select};
-use lunfs_core::CacheMiss;
+use lunfs_core::FileIo;
 use lunfs_core::env::IoError;
 
 use super::fixture::*;
@@ -101,7 +101,7 @@ fn a_host_registers_only_after_its_cached_writes_have_ended() {
         host.data.fsync(id).await.expect("fsync");
         let cache = std::sync::Arc::default();
         host.data
-            .load_cache(id, &cache, CacheMiss { range: 0..4096, is_write: true }, &|_| true)
+            .load_cache(id, &cache, FileIo { range: 0..4096, is_write: true })
             .await
             .expect("fill");
         let begin = || cache.begin(0..4096, true, lunfs_core::env::Instant(0));

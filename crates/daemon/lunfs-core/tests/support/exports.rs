@@ -1,52 +1,17 @@
 //! Exports and their guests, on a machine in memory.
 
-use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::FutureExt as _;
-use lunfs_core::env::{Instant, IoError, IoFuture};
+use lunfs_core::env::{Instant, IoError, Lun};
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::{LogLocation, RedoLog};
 use lunfs_core::export::{Attachment, BlockFile, Writable};
 use lunfs_core::{DirectLun, FileId, Kind, Segment, Volume};
-use lunfs_testkit::{Daemon, MemoryMachine};
+use lunfs_testkit::MemoryMachine;
 
 /// The path of the only redo log.
 pub const LOG: &str = "log";
-
-/// Runs the tasks of all daemons on request.
-#[derive(Default)]
-pub struct Tasks {
-    pub waiting: RefCell<Vec<IoFuture<()>>>,
-    pub fails_next_append: Cell<bool>,
-}
-
-impl Daemon for Tasks {
-    fn spawn(&self, task: IoFuture<()>) {
-        self.waiting.borrow_mut().push(task);
-    }
-
-    fn reaches_next_change(&self) -> bool {
-        true
-    }
-
-    fn appended_len(&self, len: u64) -> u64 {
-        len - u64::from(self.fails_next_append.take())
-    }
-}
-
-impl Tasks {
-    /// Polls each task once.
-    pub fn step(&self) {
-        for mut task in self.waiting.take() {
-            if (&mut task).now_or_never().is_none() {
-                self.spawn(task);
-            }
-        }
-    }
-}
 
 /// A machine on which the processes 1 and 2 run.
 pub fn machine(boot: u8) -> Rc<MemoryMachine> {
@@ -59,31 +24,36 @@ fn client(pid: u64) -> Option<Client> {
     Some(Client { pid, start: 1, socket: 1 })
 }
 
-/// Stands for the LUN of guests that make no direct I/O.
-enum NoLun {}
+/// The LUN as a guest thread reaches it.
+pub struct GuestLun(pub Rc<dyn Lun>);
 
-impl DirectLun for NoLun {
+impl DirectLun for GuestLun {
     type Buffer = Vec<u8>;
     const UNIT: u64 = 512;
 
-    async fn read_range(&self, _: u64, _: usize) -> Result<Vec<u8>, IoError> {
-        match *self {}
+    async fn read_range(&self, at: u64, len: usize) -> Result<Vec<u8>, IoError> {
+        self.0.read(at, len).await
     }
 
     async fn write_segments(
         &self,
-        _: &[Segment],
-        _: Instant,
-        _: Vec<u8>,
+        segments: &[Segment],
+        until: Instant,
+        data: Vec<u8>,
     ) -> (Vec<u8>, Vec<IoError>) {
-        match *self {}
+        let (mut rest, mut errors) = (&data[..], Vec::new());
+        for Segment { at, len } in segments {
+            let part = rest.split_off(..*len as usize).expect("the data fills the segments");
+            errors
+                .extend(self.0.write(at.expect("mapped"), part.to_vec(), false, until).await.err());
+        }
+        (data, errors)
     }
 }
 
 /// The only export of a daemon. Drop it when that has ended.
 pub struct Export {
     pub file: BlockFile,
-    tasks: Rc<Tasks>,
 }
 
 impl Export {
@@ -93,12 +63,11 @@ impl Export {
         id: FileId,
         is_shared: bool,
     ) -> Export {
-        let tasks = Rc::<Tasks>::default();
-        let machine = on.seen_by(Rc::<Tasks>::clone(&tasks));
+        let machine = on.seen_by(Rc::new(()));
         let location = LogLocation { machine: Rc::clone(&machine), path: LOG.into() };
         let (redo_log, writer_lock) = (Rc::new(RedoLog::new(location)), (!is_shared).then_some(1));
         let file = BlockFile::open(v, &machine, id, Some(Writable { redo_log, writer_lock })).await;
-        Export { file: file.expect("open"), tasks }
+        Export { file: file.expect("open") }
     }
 
     /// Connects a process.
@@ -123,24 +92,18 @@ impl Export {
         self.file.exit(client(pid)).await;
     }
 
-    /// Begins a write under an armed log, and abandons it once its entry, if any, is appended.
-    pub fn write_until_logged(&self, at: u64, data: &[u8]) {
-        drop(self.file.write(None::<&NoLun>, at, data.to_vec()).now_or_never());
-        while !self.tasks.waiting.borrow().is_empty() {
-            self.tasks.step();
-        }
+    /// Begins a write through the core, and abandons it at its first wait.
+    pub fn abandon_write(&self, at: u64, data: &[u8]) {
+        drop(self.file.write(None::<&GuestLun>, at, data.to_vec()).now_or_never());
     }
 
-    /// Writes without a flush.
+    /// Writes through the core, without a flush.
     pub async fn write(&self, at: u64, data: &[u8]) {
-        let mut writing = pin!(self.file.write(None::<&NoLun>, at, data.to_vec()));
-        let with_appends = poll_fn(|context| {
-            let written = writing.as_mut().poll(context);
-            while !self.tasks.waiting.borrow().is_empty() {
-                self.tasks.step();
-            }
-            written
-        });
-        with_appends.await.expect("write");
+        self.file.write(None::<&GuestLun>, at, data.to_vec()).await.expect("write");
+    }
+
+    /// Writes as a guest thread does. Returns whether that bypassed the core.
+    pub async fn write_direct(&self, lun: &GuestLun, at: u64, data: &[u8]) -> bool {
+        self.file.write(Some(lun), at, data.to_vec()).await.expect("write")
     }
 }

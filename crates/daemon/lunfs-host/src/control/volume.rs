@@ -56,7 +56,7 @@ impl Server {
             blocks_freeing,
             unmap_unit: volume.store.unmap_unit().ok(),
             unmap_refusal: volume.store.unmap_unit().err(),
-            offload: Some(volume.data.zeroes_ahead.get()),
+            offload: Some(volume.data.has_offload_option.get()),
         };
         let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();

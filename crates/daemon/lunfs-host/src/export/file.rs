@@ -16,7 +16,6 @@ use lunfs_core::export::{Admission, BlockFile};
 use lunfs_core::range_lock::ImagePart;
 use lunfs_core::{DiskVersion, Error, FileId, Kind, Result, Seek, SnapshotStatus, Volume};
 use lunfs_sys::image_format::HEAD;
-use tokio::sync::watch;
 
 use super::connections::Connections;
 use super::counts::IoCounts;
@@ -24,7 +23,7 @@ use super::raw::holds_image;
 use crate::lun::{Buffer, Source, UringLun};
 
 /// Bytes per read or write of the volume, as with FUSE.
-const PIECE: u64 = 1 << 20;
+pub const PIECE: u64 = 1 << 20;
 /// Bytes per direct I/O, slightly more than guests usually request at most.
 pub const DIRECT_MAX: u32 = 2 << 20;
 /// The volume's block size. Smaller first writes need a read-modify-write.
@@ -56,8 +55,6 @@ pub struct ExportedFile {
     pub locked: Cell<Option<u64>>,
     /// The last answer to the connected guest.
     pub guest: Cell<Option<Admission>>,
-    /// Makes guests clear their map caches.
-    pub caches_outdated: watch::Sender<()>,
     /// It was exported whatever its format.
     pub may_hold_image: bool,
     is_header_read: Cell<bool>,
@@ -94,7 +91,6 @@ impl ExportedFile {
             serial: String::new(),
             locked: Cell::new(None),
             guest: Cell::new(None),
-            caches_outdated: watch::Sender::new(()),
             may_hold_image: false,
             is_header_read: Cell::new(false),
             last_size: Cell::new(0),
@@ -144,26 +140,21 @@ impl ExportedFile {
             Some(snapshot) => snapshot.size,
             None => self.block.size().await?,
         };
-        if self.last_size.replace(size) != size {
-            // Another extent now has the last sector, whose writes may be inspected.
-            self.caches_outdated.send_replace(());
-        }
+        self.last_size.set(size);
         Ok(size)
     }
 
-    /// Writes consecutive pieces, starting at `at`. Returns whether all were direct overwrites.
-    /// `is_declined`: a guest thread has been told to log them.
-    pub async fn write(&self, mut at: u64, pieces: Vec<Buffer>, is_declined: bool) -> Result<bool> {
+    /// Writes consecutive pieces, starting at `at`. `is_declined`: a guest thread has got no permit
+    /// for direct I/O.
+    pub async fn write(&self, mut at: u64, pieces: Vec<Buffer>, is_declined: bool) -> Result<()> {
         self.counts.copied.add(1);
-        let mut are_overwrites = true;
         for piece in pieces {
             let len = piece.len() as u64;
             self.end_probe_of_image(at, len).await?;
-            are_overwrites &=
-                self.block.write(self.direct.as_ref().filter(|_| !is_declined), at, piece).await?;
+            self.block.write(self.direct.as_ref().filter(|_| !is_declined), at, piece).await?;
             at += len;
         }
-        Ok(are_overwrites)
+        Ok(())
     }
 
     /// Keeps a write from flagging a real image as raw. The header is read at the first write, when

@@ -27,7 +27,7 @@ use lunfs_sys::{Mount, mounts};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
 
 use super::machine::HostMachine;
-use crate::lun::{Source, UringLun};
+use crate::lun::Source;
 use crate::machine::duplicates::identity_at;
 
 /// The log paths of one mounted volume.
@@ -39,12 +39,7 @@ pub struct LogPaths {
 }
 
 impl LogPaths {
-    pub fn new(
-        directory: &Path,
-        identity: VolumeId,
-        lun: &Source,
-        direct: Option<UringLun>,
-    ) -> LogPaths {
+    pub fn new(directory: &Path, identity: VolumeId, lun: &Source) -> LogPaths {
         let stat = fstat(lun).expect("fstat succeeds on an open file");
         let (device, inode) = match FileType::from_raw_mode(stat.st_mode) {
             FileType::BlockDevice => (stat.st_rdev, 0),
@@ -53,7 +48,6 @@ impl LogPaths {
         let (volume, storage) = (identity.to_string(), format!("{device:x}-{inode:x}"));
         let machine = Rc::new(HostMachine {
             directory: directory.to_owned(),
-            lun: direct,
             failed_flushes: lun.earlier_failed_flushes(),
         });
         LogPaths { machine, directory: directory.to_owned(), volume, storage }
@@ -176,7 +170,7 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         let names = |image: &Scratch| {
             let lun = Source::open(image.path(), Access::ReadOnly).unwrap();
-            LogPaths::new(&directory, VolumeId([7; 16]), &lun, None)
+            LogPaths::new(&directory, VolumeId([7; 16]), &lun)
         };
         let [one, copy] = [&one, &copy].map(names);
         assert_ne!(one.path(FILE), copy.path(FILE));

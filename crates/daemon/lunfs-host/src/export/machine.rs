@@ -3,40 +3,31 @@
 //! A log is locked with `flock`, which ends with its daemon.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_core::env::IoFuture;
-use lunfs_core::export::machine::{Batch, Client, LogFile, Machine, Open};
+use lunfs_core::export::machine::{Client, LogFile, LogLayout, Machine, Open};
 use lunfs_sys::process::{process_name, process_of};
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, fstatvfs};
+use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use tokio::net::UnixStream;
-use tokio::sync::mpsc::UnboundedSender;
 
-use crate::lun::UringLun;
+use super::log_file::{LAYOUT, Log};
 use crate::sys::identity::{boot_id, process_start};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
-/// The same in all versions.
-const HALF_LEN: u64 = 64 << 20;
 /// Attempts to lock a log, which other daemons may hold briefly to inspect it.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(1);
-/// The kernel needs about as long to store data as a fast LUN to write it. So another thread writes
-/// a queue of this size. For less, waking it costs too much.
-const OFFLOAD_MIN: u64 = 256 << 10;
 
 pub struct HostMachine {
     /// Of the redo logs.
     pub directory: PathBuf,
-    /// Its queued requests are submitted before entries are appended, so that it works meanwhile.
-    pub lun: Option<UringLun>,
     pub failed_flushes: u64,
 }
 
@@ -58,15 +49,15 @@ impl Machine for HostMachine {
         self.failed_flushes
     }
 
-    fn half_len(&self) -> u64 {
-        HALF_LEN
+    fn log_layout(&self) -> LogLayout {
+        LAYOUT
     }
 
     fn logs(&self) -> Vec<PathBuf> {
         fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|it| it.path()).collect()
     }
 
-    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Box<dyn LogFile>>> {
+    fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>> {
         let mut options = File::options();
         options.read(true).write(true);
         let opened = match how {
@@ -80,7 +71,7 @@ impl Machine for HostMachine {
         };
         match opened {
             Err(e) if e.kind() == io::ErrorKind::NotFound && how != Open::Created => Ok(None),
-            opened => Ok(opened?.map(|file| Box::new(Log(Arc::new(file))) as _)),
+            opened => Ok(opened?.map(|file| Arc::new(Log::new(file)) as _)),
         }
     }
 
@@ -89,14 +80,6 @@ impl Machine for HostMachine {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
-    }
-
-    fn spawn_appender(&self, task: IoFuture<()>) {
-        let lun = self.lun.clone();
-        tokio::task::spawn_local(async move {
-            lun.inspect(UringLun::submit_queued);
-            task.await;
-        });
     }
 }
 
@@ -124,55 +107,6 @@ fn lock_with_retries(path: &Path, options: &OpenOptions) -> io::Result<Option<Fi
         }
     }
     Ok(None)
-}
-
-struct Log(Arc<File>);
-
-impl LogFile for Log {
-    fn read(&self, len_max: u64) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; self.0.metadata()?.len().min(len_max) as usize];
-        self.0.read_exact_at(&mut bytes, 0)?;
-        Ok(bytes)
-    }
-
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, at)
-    }
-
-    fn append(&self, batches: Vec<Batch>, results: UnboundedSender<io::Result<()>>) {
-        let is_small = batches.iter().map(|batch| batch.len).sum::<u64>() < OFFLOAD_MIN;
-        let file = Arc::clone(&self.0);
-        let write = move || {
-            for batch in batches {
-                let written = write_batch(&file, &batch);
-                let has_failed = written.is_err();
-                if results.send(written).is_err() || has_failed {
-                    return;
-                }
-            }
-        };
-        if is_small { write() } else { drop(tokio::task::spawn_blocking(write)) }
-    }
-
-    fn truncate(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn free(&self, at: u64, len: u64) -> io::Result<()> {
-        Ok(fallocate(&self.0, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len)?)
-    }
-
-    /// Whether its file system is three quarters full.
-    fn is_short_of_space(&self) -> io::Result<bool> {
-        let room = fstatvfs(&self.0)?;
-        Ok(room.f_bavail < room.f_blocks / 4)
-    }
-}
-
-fn write_batch(file: &File, batch: &Batch) -> io::Result<()> {
-    let parts = Vec::from_iter(batch.parts().map(IoSlice::new));
-    let written = rustix::io::pwritev(file, &parts, batch.at)?;
-    if written as u64 == batch.len { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
 }
 
 /// `None` if the peer process cannot be identified.
@@ -205,7 +139,6 @@ mod tests {
     use lunfs_format::{Holder, Incarnation, SlotNo};
 
     use super::*;
-    use crate::scratch::block_on;
 
     /// A log in a directory of its own, whose client is this process.
     struct Fixture(LogLocation, Client);
@@ -215,7 +148,7 @@ mod tests {
             let unique = u64::from_le_bytes(lunfs_sys::random_bytes());
             let directory = Path::new("/dev/shm").join(format!("lunfs-unflushed-{unique:016x}"));
             let (path, pid) = (directory.join("f"), std::process::id());
-            let machine = Rc::new(HostMachine { directory, lun: None, failed_flushes: 0 });
+            let machine = Rc::new(HostMachine { directory, failed_flushes: 0 });
             let start = process_start(pid).unwrap().unwrap();
             Fixture(LogLocation { machine, path }, Client { pid: pid.into(), start, socket: 1 })
         }
@@ -223,6 +156,7 @@ mod tests {
         fn serving(&self, client: Client) -> Rc<RedoLog> {
             let log = Rc::new(RedoLog::new(self.0.clone()));
             log.join(Some(client), None, Holder { slot: SlotNo(3), incarnation: Incarnation(5) });
+            log.arm(u64::MAX);
             log
         }
 
@@ -244,32 +178,24 @@ mod tests {
     }
 
     /// Returns `false` if the log is full.
-    fn write(log: &Rc<RedoLog>, at: u64, len: usize) -> bool {
-        block_on(async {
-            let change = Change::Write { at, bytes: vec![1; len].into() };
-            let Some(sequence) = log.begin(&change).unwrap() else { return false };
-            assert!(log.wait_until_appended(sequence).await);
-            log.end(sequence, true);
-            true
-        })
-    }
-
-    fn flush(log: &RedoLog) {
-        log.flushed(log.start_flush(Instant(0)), None);
+    fn write(log: &RedoLog, at: u64, len: usize) -> bool {
+        let change = Change::Write { at, bytes: vec![1; len].into() };
+        log.begin(&change).unwrap().is_some_and(|entry| entry.publish())
     }
 
     #[test]
-    fn a_flush_frees_the_memory_of_a_log_unless_it_was_full() {
+    fn a_log_keeps_its_memory_after_a_flush_until_it_is_idle() {
         let fixture = Fixture::new();
-        let log = fixture.serving(fixture.1);
-        assert!((0..8).all(|n| write(&log, n, 1 << 20)) && fixture.memory() > 8 << 20);
-        flush(&log);
-        assert!(fixture.memory() <= 8192);
+        let (log, after) = (fixture.serving(fixture.1), |s| Instant(0) + Duration::from_secs(s));
         while write(&log, 0, 1 << 20) {}
-        flush(&log);
-        assert!(write(&log, 4096, 1 << 20) && fixture.memory() > 120 << 20);
-        flush(&log);
-        assert!(fixture.memory() <= 3 * 4096, "the header, and the last page of each half");
+        log.flushed(log.start_flush(), None);
+        log.trim(after(10));
+        assert!(write(&log, 4096, 1 << 20) && fixture.memory() > 128 << 20);
+        log.trim(after(20));
+        assert!(fixture.memory() < 5 << 20, "one segment has an entry");
+        log.flushed(log.start_flush(), None);
+        log.trim(after(30));
+        assert_eq!(fixture.memory(), 4096, "the header");
         assert!(write(&log, 1, 10) && write(&log, 2, 1 << 20));
         drop(log);
         assert_eq!(fixture.replayed(), Some(vec![1, 2]));

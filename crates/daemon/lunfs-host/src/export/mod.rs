@@ -28,6 +28,7 @@ mod guest;
 mod held;
 mod keeper;
 mod locks;
+mod log_file;
 mod log_paths;
 mod machine;
 mod nbd;

@@ -182,7 +182,7 @@ impl Exports {
     /// `read_only` applies to the whole mount.
     pub fn new(volume: &Rc<Volume>, luns: Luns, read_only: bool) -> Rc<Exports> {
         let identity = volume.superblock().identity;
-        let log_paths = LogPaths::new(Path::new(REDO_LOGS), identity, &luns.0, luns.1.clone());
+        let log_paths = LogPaths::new(Path::new(REDO_LOGS), identity, &luns.0);
         sweep(&log_paths.machine);
         Rc::new_cyclic(|weak| Exports {
             weak: weak.clone(),

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_core::env::{Bytes, Clock as _};
-use lunfs_core::{CacheMiss, DirectPermit, FileId, MapCache, Result, is_whole_blocks};
+use lunfs_core::{DirectPermit, FileId, FileIo, MapCache, Result, is_whole_blocks};
 
 use super::server::Server;
 use crate::lun::UringLun;
@@ -41,10 +41,10 @@ impl Server {
     }
 
     /// Follows the I/O: its permit must not wait for guards that queue behind its own.
-    async fn load_map_cache(&self, file: FileId, missed: Option<Arc<MapCache>>, miss: CacheMiss) {
+    async fn load_map_cache(&self, file: FileId, missed: Option<Arc<MapCache>>, miss: FileIo) {
         if let Some(cache) = missed {
             // The next request for the range reports any failure.
-            let _ = self.volume.data.load_cache(file, &cache, miss, &|_| true).await;
+            let _ = self.volume.data.load_cache(file, &cache, miss).await;
         }
     }
 
@@ -54,7 +54,7 @@ impl Server {
             && let Some((permit, missed)) = self.permit_direct(file, &range, false).await?
             && let Some(mut pieces) = Box::pin(data.read_direct(lun, permit)).await?
         {
-            self.load_map_cache(file, missed, CacheMiss { range, is_write: false }).await;
+            self.load_map_cache(file, missed, FileIo { range, is_write: false }).await;
             return Ok(match pieces.len() {
                 1 => Bytes::from_owner(pieces.remove(0)),
                 _ => pieces.concat().into(),
@@ -69,7 +69,7 @@ impl Server {
             && let Some((permit, missed)) = self.permit_direct(file, &range, true).await?
             && Box::pin(data.write_direct(lun, permit, bytes.clone().into())).await?.is_none()
         {
-            self.load_map_cache(file, missed, CacheMiss { range, is_write: true }).await;
+            self.load_map_cache(file, missed, FileIo { range, is_write: true }).await;
             return Ok(());
         }
         data.write_bytes(file, at, bytes).await

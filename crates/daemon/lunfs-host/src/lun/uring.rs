@@ -151,13 +151,6 @@ impl UringLun {
             .is_ok()
     }
 
-    /// Submits the requests that wait for their batch, before other work on this thread.
-    pub(crate) fn submit_queued(&self) {
-        if let Some(ring) = self.channels.inline.get() {
-            ring.submit();
-        }
-    }
-
     /// The I/O engine in use.
     pub fn engine(&self) -> IoEngine {
         self.carrier

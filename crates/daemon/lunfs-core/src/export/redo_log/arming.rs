@@ -1,14 +1,19 @@
 //! When a redo log may have entries (R34). `inode/redo.rs` has the states.
 
 use std::io;
+use std::time::Duration;
 
 use super::{Change, RedoLog};
+use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
 use crate::inode::redo::Redo;
 
+/// Memory that is unused for one to two of these is freed.
+const TRIM_INTERVAL: Duration = Duration::from_secs(4);
+
 impl RedoLog {
     /// Creates the log or takes over a dead daemon's, whose waiting clients are then refused.
-    pub(in crate::export) fn take_over(&self) -> io::Result<()> {
+    pub fn take_over(&self) -> io::Result<()> {
         self.state.borrow_mut().acquire_file(&self.location, true)
     }
 
@@ -23,8 +28,7 @@ impl RedoLog {
 
     /// Whether a change may get an entry now.
     pub(in crate::export) fn is_armed(&self) -> bool {
-        let state = self.state.borrow();
-        state.is_armed && state.is_listed
+        self.buffer.is_armed() && self.is_listed()
     }
 
     /// Whether a change reaches beyond the end of the file. The log is armed.
@@ -34,27 +38,47 @@ impl RedoLog {
     }
 
     /// The caller holds the write guards of the file's data, whose changes are all committed.
-    pub(in crate::export) fn arm(&self, file_size: u64) {
+    pub fn arm(&self, file_size: u64) {
         let mut state = self.state.borrow_mut();
-        (state.is_armed, state.armed_size) = (state.file.is_some(), file_size);
+        if state.file.is_none() {
+            return;
+        }
+        state.armed_size = file_size;
+        self.buffer.arm();
+        // R47: before the first entry. After a crash, an older daemon would otherwise resume the
+        // clients without their writes. No guest thread runs under the caller's guards.
+        if let Err(error) = state.write_header() {
+            self.buffer.disarm();
+            self.location.warn(&error);
+        }
+    }
+
+    /// Frees the memory that it has not needed for some seconds.
+    pub fn trim(&self, now: Instant) {
+        let mut state = self.state.borrow_mut();
+        if now >= state.trimmed + TRIM_INTERVAL {
+            state.trimmed = now;
+            self.buffer.free_idle_memory().unwrap_or_else(|error| self.location.warn(&error));
+        }
     }
 }
 
 impl Redo for RedoLog {
     fn is_active(&self) -> bool {
-        let state = self.state.borrow();
-        state.is_armed || state.first_valid() < state.next
+        self.state.borrow().is_active()
     }
 
     fn disarm(&self) -> u64 {
-        let mut state = self.state.borrow_mut();
-        (state.is_armed, state.disarmed_at) = (false, state.next);
-        state.next
+        self.buffer.disarm()
+    }
+
+    fn trim(&self, now: Instant) {
+        RedoLog::trim(self, now);
     }
 
     fn discard_before(&self, sequence: u64) -> Result<()> {
         let mut state = self.state.borrow_mut();
-        assert!(sequence <= state.disarmed_at, "R23: no change in flight relies on these entries");
+        assert!(sequence <= self.buffer.disarmed_at(), "R23: no change in flight relies on them");
         let before = state.discarded_before;
         state.discarded_before = before.max(sequence);
         state.write_header().map_err(|error| {

@@ -8,12 +8,14 @@
 //!   there are known at every moment, and it never removes a log that it has not locked.
 
 use std::io;
+use std::sync::Arc;
 
 use lunfs_format::Holder;
 
-use super::header::{HEADER_LEN, Header};
+use super::header::{Entries, Header};
 use super::{DeadLog, LogLocation, RedoLog, State};
 use crate::export::machine::{Client, LogFile, Open};
+use crate::log_buffer::layout::HEADER_LEN;
 
 impl RedoLog {
     /// Whether another writer has used the file since this client's daemon died.
@@ -140,10 +142,11 @@ impl RedoLog {
         }
         state.header.refused = location.alive(&state.header.refused);
         let is_unused = state.header.all().next().is_none() && state.uninformed.is_empty();
-        if state.durable == state.next && is_unused && state.in_flight.is_empty() {
+        if self.buffer.unflushed().is_empty() && is_unused {
             // Remove before unlocking, after which another mount may own a log at this path.
             location.remove();
-            (state.file, state.halves, state.is_armed) = (None, Default::default(), false);
+            state.file = None;
+            self.buffer.detach();
         } else {
             state.write_header_or_warn(location);
         }
@@ -152,7 +155,8 @@ impl RedoLog {
     /// Discards the log after a clean unmount, when everything is durable.
     pub fn forget(&self) {
         let mut state = self.state.borrow_mut();
-        (state.durable, state.header.clients) = (state.next, Vec::new());
+        self.buffer.drop_before(self.buffer.disarm());
+        state.header.clients.clear();
         state.uninformed.clear();
         drop(state);
         self.close();
@@ -193,20 +197,24 @@ impl State {
     }
 
     /// Takes ownership of a locked log file and discards its entries.
-    fn own(&mut self, location: &LogLocation, file: Box<dyn LogFile>) -> io::Result<()> {
+    fn own(&mut self, location: &LogLocation, file: Arc<dyn LogFile>) -> io::Result<()> {
         self.seal = location.seal()?;
-        // After a crash between any of these steps, no entry is replayed and the next daemon still
-        // knows all clients.
-        file.write(0, &self.header.encode(self.seal, u64::MAX))?;
+        // After a crash between these steps, no entry is replayed and the next daemon still knows
+        // all clients.
+        file.write(0, &self.header.encode(self.seal, Entries::None))?;
         file.truncate(HEADER_LEN)?;
-        file.write(0, &self.header.encode(self.seal, self.first_valid()))?;
+        self.buffer.attach(Arc::clone(&file), location.machine.log_layout(), self.seal);
         (self.file, self.is_listed) = (Some(file), false);
         Ok(())
     }
 
     pub(super) fn write_header(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        file.write(0, &self.header.encode(self.seal, self.first_valid()))
+        let entries = match self.is_active() {
+            true => Entries::InSegments { from: self.first_valid() },
+            false => Entries::None,
+        };
+        file.write(0, &self.header.encode(self.seal, entries))
     }
 
     pub(super) fn write_header_or_warn(&self, location: &LogLocation) {

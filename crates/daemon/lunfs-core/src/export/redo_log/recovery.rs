@@ -3,11 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
-use super::header::{HEADER_LEN, Header};
-use super::{Change, ENTRY_HEADER, ENTRY_TRAILER, FAILED};
+use super::header::{Entries, Header};
+use super::{Change, halves};
 use crate::env::Bytes;
-use crate::export::machine::{Client, LogFile, Machine, Open};
+use crate::export::machine::{Client, LogFile, LogLayout, Machine, Open};
+use crate::log_buffer::layout::{Descriptor, HEADER_LEN};
 
 /// Where the log of a file is, or would be.
 #[derive(Clone)]
@@ -24,16 +26,16 @@ pub struct DeadLog {
     pub header: Header,
     /// The changes that may not be durable, oldest first.
     pub changes: Vec<Change>,
-    pub(super) file: Box<dyn LogFile>,
+    pub(super) file: Arc<dyn LogFile>,
     location: LogLocation,
     seal: u64,
-    durable: u64,
+    entries: Entries,
 }
 
 impl DeadLog {
     /// Stores the header, in case this daemon dies too.
     pub(in crate::export) fn save_header(&self) {
-        let written = self.file.write(0, &self.header.encode(self.seal, self.durable));
+        let written = self.file.write(0, &self.header.encode(self.seal, self.entries));
         written.unwrap_or_else(|error| self.location.warn(&error));
     }
 
@@ -44,7 +46,7 @@ impl DeadLog {
 }
 
 impl LogLocation {
-    pub(super) fn open(&self, how: Open) -> io::Result<Option<Box<dyn LogFile>>> {
+    pub(super) fn open(&self, how: Open) -> io::Result<Option<Arc<dyn LogFile>>> {
         self.machine.open_log(&self.path, how)
     }
 
@@ -87,7 +89,7 @@ impl LogLocation {
         let Some(mut header) = self.header_of(log)? else { return Ok(()) };
         header.refused.append(&mut header.clients);
         // An overwrite allocates no memory, so this works even if `/run` is full.
-        log.write(0, &header.encode(self.seal()?, u64::MAX))?;
+        log.write(0, &header.encode(self.seal()?, Entries::None))?;
         log.truncate(HEADER_LEN)
     }
 
@@ -105,16 +107,17 @@ impl LogLocation {
         if !header.clients.iter().any(|it| it.is(Some(client))) {
             return Ok(None);
         }
-        let (half_len, seal) = (self.machine.half_len(), self.seal()?);
-        let bytes = Bytes::from(file.read(HEADER_LEN + 2 * half_len)?);
-        let Some((header, durable)) = Header::decode(&bytes, seal) else { return Ok(None) };
-        let halves = bytes[HEADER_LEN as usize..].chunks(half_len as usize);
-        let mut entries =
-            Vec::from_iter(halves.flat_map(|half| decode_entries(bytes.slice_ref(half), seal)));
-        entries.retain(|entry| entry.sequence >= durable && !entry.has_failed);
-        entries.sort_by_key(|entry| entry.sequence);
-        let changes = entries.into_iter().map(|entry| entry.change).collect();
-        Ok(Some(DeadLog { header, changes, file, location: self.clone(), seal, durable }))
+        let (layout, seal) = (self.machine.log_layout(), self.seal()?);
+        let bytes = Bytes::from(file.read(layout.file_len().max(halves::FILE_LEN))?);
+        let Some((header, entries)) = Header::decode(&bytes, seal) else { return Ok(None) };
+        let mut numbered = match entries {
+            Entries::None => Vec::new(),
+            Entries::InSegments { from } => published_changes(&bytes, layout, seal, from)?,
+            Entries::InHalves { from } => halves::changes(&bytes, seal, from),
+        };
+        numbered.sort_by_key(|(sequence, _)| *sequence);
+        let changes = numbered.into_iter().map(|(_, change)| change).collect();
+        Ok(Some(DeadLog { header, changes, file, location: self.clone(), seal, entries }))
     }
 }
 
@@ -140,33 +143,22 @@ pub fn had_another_file(machine: &Rc<dyn Machine>, own: Option<&Path>, client: C
         .any(|other| other.header().is_some_and(|header| header.all().any(|it| *it == client)))
 }
 
-struct Entry {
-    sequence: u64,
-    has_failed: bool,
-    change: Change,
-}
-
-/// The consecutive entries at the start of a half. Remains of older entries or a torn one follow.
-fn decode_entries(mut rest: Bytes, seal: u64) -> Vec<Entry> {
-    let mut entries: Vec<Entry> = Vec::new();
-    while let Some(entry) = decode_entry(&mut rest, seal)
-        && entries.last().is_none_or(|last| entry.sequence == last.sequence + 1)
-    {
-        entries.push(entry);
-    }
-    entries
-}
-
-fn decode_entry(rest: &mut Bytes, seal: u64) -> Option<Entry> {
-    let mut take = |len: usize| (len <= rest.len()).then(|| rest.split_to(len));
-    let fields = take(ENTRY_HEADER)?;
-    let fields: [[u8; 8]; 4] = *fields.as_chunks().0.first_chunk()?;
-    let [sealed, kind, at, len] = fields.map(u64::from_le_bytes);
-    let change = match kind & !FAILED {
-        0 => Change::Write { at, bytes: take(usize::try_from(len).ok()?)? },
-        zero @ (1 | 2) => Change::Zero { at, len, allocate: zero == 2 },
-        _ => return None,
+/// The changes in a log of segments from sequence number `from` on, each with its number.
+fn published_changes(
+    log: &Bytes,
+    layout: LogLayout,
+    seal: u64,
+    from: u64,
+) -> io::Result<Vec<(u64, Change)>> {
+    let change = |Descriptor { kind, at, len, data_at }| {
+        let end = data_at.checked_add(kind.data_len(len))?;
+        let data = log.get(usize::try_from(data_at).ok()?..usize::try_from(end).ok()?)?;
+        Some(Change::of_entry(kind, at, len, log.slice_ref(data)))
     };
-    let is_whole = sealed > 0 && take(ENTRY_TRAILER)?[..] == fields[0];
-    is_whole.then_some(Entry { sequence: sealed ^ seal, has_failed: kind & FAILED != 0, change })
+    let valid = layout.published(log, seal).filter(|(sequence, _)| *sequence >= from);
+    let decoded = valid.map(|(sequence, descriptor)| {
+        let damaged = || io::Error::other(format!("its entry {sequence} is damaged"));
+        Ok((sequence, descriptor.and_then(change).ok_or_else(damaged)?))
+    });
+    decoded.collect()
 }

@@ -23,6 +23,8 @@ pub(super) const HELD_MAX: usize = 1024;
 const BATCH: usize = 256;
 /// An allocation of more groups than this acquires them in advance, whenever it has fewer left.
 const AHEAD: u64 = 8;
+/// The empty groups that a host keeps when another needs space.
+const SPARE_KEPT: usize = 2;
 
 impl Allocator {
     /// The blocks that the request could get from the held groups, as far as their counts show.
@@ -45,18 +47,29 @@ impl Allocator {
         by_age.into_iter().map(|(_, index)| index).collect()
     }
 
-    /// Takes up to `extents` whole extents from block `at` of a held group on. Returns the blocks.
-    fn take_following(&mut self, index: u64, at: u32, extents: u64, request: RunRequest) -> u32 {
+    /// The held groups without data, beyond the few that this host may need next.
+    fn spare_groups(&self, group_blocks: u32) -> Vec<u64> {
+        // A group's first two blocks are its lock and its header.
+        let is_empty =
+            |index| self.summary.get(index).is_some_and(|it| it.free + 2 >= group_blocks);
+        let others = self.held.keys().copied().filter(|index| self.current != Some(*index));
+        others.filter(|index| is_empty(*index)).skip(SPARE_KEPT).collect()
+    }
+
+    /// Takes up to `blocks` from block `at` of a held group on, in multiples of the request.
+    /// Returns how many.
+    fn take_following(&mut self, index: u64, at: u32, blocks: u64, request: RunRequest) -> u32 {
         let (Some(avail), Some(group)) = (self.summary.get(index), self.held.get_mut(&index))
         else {
             return 0;
         };
-        let allowed = request.headroom.available_of(avail.free) / u64::from(EXTENT_BLOCKS);
-        let free = u64::from(group.busy.free_from(at) / EXTENT_BLOCKS);
-        let len = extents.min(allowed).min(free) as u32 * EXTENT_BLOCKS;
+        let (allowed, free) = (request.headroom.available_of(avail.free), group.busy.free_from(at));
+        let len = blocks.min(allowed).min(free.into()) as u32 / request.len * request.len;
         if len > 0 {
             group.busy.set_run(at, len, true);
-            group.next = at + len;
+            if request.len == EXTENT_BLOCKS {
+                group.next = at + len;
+            }
             self.summary.set(index, avail.less(len));
         }
         len
@@ -70,11 +83,22 @@ impl Store {
 
     /// Reserves one run of at least one and at most `extents` whole extents.
     pub(crate) async fn reserve_extents(&self, extents: u64) -> Result<Reservation> {
-        let mut reserved = self.reserve(EXTENT_BLOCKS, Purpose::New).await?;
-        let (group, request) = (reserved.guard.entry.addr, self.extent_request());
+        let first = self.reserve(EXTENT_BLOCKS, Purpose::New).await?;
+        self.lengthen(first, (extents - 1) * u64::from(EXTENT_BLOCKS), EXTENT_BLOCKS)
+    }
+
+    /// Adds up to `blocks` free blocks that follow a reservation, in multiples of `unit`.
+    pub(super) fn lengthen(
+        &self,
+        mut reserved: Reservation,
+        blocks: u64,
+        unit: u32,
+    ) -> Result<Reservation> {
+        let group = reserved.guard.entry.addr;
+        let request = RunRequest { len: unit, ..self.extent_request() };
         let index = self.members.geometry().group_of(group).expect("the lock of a group");
         let end = (reserved.start.0 + reserved.len - group.0) as u32;
-        let more = self.alloc.borrow_mut().take_following(index, end, extents - 1, request);
+        let more = self.alloc.borrow_mut().take_following(index, end, blocks, request);
         reserved.len += u64::from(more);
         self.ensure_unused(reserved)
     }
@@ -156,7 +180,18 @@ impl Store {
     /// Releases idle groups while this host holds too many.
     pub(crate) async fn release_excess_groups(&self) -> Result<()> {
         let excess = self.alloc.borrow().excess();
-        for batch in excess.chunks(BATCH) {
+        self.release_idle_groups(&excess).await
+    }
+
+    /// Releases empty groups for a host that has asked for space, and could request only two in
+    /// each round.
+    pub(crate) async fn release_spare_groups(&self) -> Result<()> {
+        let spare = self.alloc.borrow().spare_groups(self.sb.group_blocks);
+        self.release_idle_groups(&spare).await
+    }
+
+    async fn release_idle_groups(&self, groups: &[u64]) -> Result<()> {
+        for batch in groups.chunks(BATCH) {
             let entry = |index: &u64| self.locks.table.get(self.group_lock(*index).addr);
             let idle: Vec<_> = batch.iter().filter_map(|it| entry(it)?.try_write()).collect();
             if !idle.is_empty() {

@@ -52,8 +52,9 @@ pub(crate) struct FailedSearch {
 const SPACE_TRIES: u32 = 16;
 
 impl Store {
-    /// Ends the quarantine of all freed runs by a commit and a checkpoint.
+    /// Takes lent blocks back. Ends the quarantine of freed runs by a commit and a checkpoint.
     pub(super) async fn drain_quarantine(&self) -> Result<()> {
+        self.take_back_pools();
         self.journal().commit(&self.device).await?;
         self.journal().checkpoint(&self.device).await?;
         self.reuse_freed().await;
@@ -114,6 +115,8 @@ impl Store {
                     };
                 }
                 if self.request_groups().await? {
+                    // The hosts that were asked have released their empty groups.
+                    self.alloc.borrow_mut().failed_search = None;
                     return Ok(true);
                 }
                 reading = self.device.now().since(scan_start);

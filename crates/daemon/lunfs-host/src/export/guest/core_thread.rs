@@ -1,9 +1,7 @@
 //! The core thread's side of a connection: it executes the commands of the guest thread.
 //!
 //! Commands arrive in order on a channel, and replies return through a `Mailbox`. A permit is taken
-//! back as it arrives, so before any later flush. All other commands run concurrently. A request
-//! that missed the map cache loads it after its reply: the permit must not wait for guards that
-//! queue behind its own.
+//! back as it arrives, so before any later flush. All other commands run concurrently.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +12,7 @@ use std::{io, iter};
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use lunfs_core::{CacheMiss, DirectIo, DirectPermit, Error, Interrupt, Kind, MapCache};
+use lunfs_core::{DirectIo, DirectPermit, Error, Interrupt, Kind};
 use tokio::sync::{mpsc, oneshot};
 
 use super::direct::Permit;
@@ -27,8 +25,6 @@ use super::uring::GuestUring;
 use crate::export::file::ExportedFile;
 use crate::lun::Buffer;
 
-/// Cache loads at a time. Further misses leave the cache as it is.
-const LOADS_MAX: usize = 32;
 /// Commands that start before their I/O is submitted.
 const BATCH_MAX: usize = 8;
 
@@ -36,7 +32,6 @@ const BATCH_MAX: usize = 8;
 #[derive(Clone, Copy)]
 struct Context<'a> {
     file: &'a ExportedFile,
-    cache: &'a Arc<MapCache>,
     permits: &'a Permits,
     /// Raised when the connection has ended.
     gone: &'a Rc<Interrupt>,
@@ -59,24 +54,21 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
     let (permits, gone) = (Permits::default(), Rc::new(Interrupt::of_sources()));
-    let (mut pending, mut loads) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut pending = FuturesUnordered::new();
     let (mut ended, mut batch, mut has_full_batch) = (pin!(ended), Vec::new(), false);
-    let mut outdated = file.caches_outdated.subscribe();
     let outcome = loop {
         tokio::select! {
             biased;
             outcome = &mut exited => break outcome,
             () = &mut ended, if !mailbox.is_closed() => mailbox.close(),
-            Ok(()) = outdated.changed() => mailbox.cache.clear(),
             Some(first) = pending.next() => {
                 // Together, so that the guest thread wakes once.
                 let others = iter::from_fn(|| pending.next().now_or_never().flatten());
-                let (replies, missed): (Vec<_>, Vec<_>) = iter::once(first).chain(others).unzip();
-                mailbox.post(replies);
-                let missed = missed.into_iter().flatten().take(LOADS_MAX - loads.len());
-                loads.extend(missed.map(|miss| file.load_cache(&mailbox.cache, miss)));
+                let replies = Vec::from_iter(iter::once(first).chain(others).flatten());
+                if !replies.is_empty() {
+                    mailbox.post(replies);
+                }
             }
-            Some(()) = loads.next() => {}
             () = async {}, if has_full_batch => {
                 // The LUN and the client then work on one batch while the next starts here.
                 has_full_batch = false;
@@ -85,27 +77,25 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
             count @ 1.. = received.recv_many(&mut batch, BATCH_MAX) => {
                 has_full_batch = count == BATCH_MAX;
                 let commands = batch.drain(..).filter_map(|it| permits.end_or_pass(file, it));
-                let cache = &mailbox.cache;
-                let context = Context { file, cache, permits: &permits, gone: &gone };
+                let context = Context { file, permits: &permits, gone: &gone };
                 pending.extend(commands.map(|it| execute(context, &answer, it)));
             }
         }
     };
     // These writes may have been acknowledged already, so the next client's flush must cover them.
     while let Ok(command) = received.try_recv() {
-        permits.end_or_pass(file, command);
+        if let Some(Command::Replenish) = permits.end_or_pass(file, command) {
+            file.cache.end_replenishing();
+        }
     }
     // Nobody gets their results, and a source may never answer.
     gone.raise();
-    // Pending operations may wait for permits and for loads, and may create new permits.
+    // Pending operations may wait for permits, and may create new ones.
     permits.clear();
     drop(mailbox.take());
-    let finishing = async {
-        while pending.next().await.is_some() {
-            permits.clear();
-        }
-    };
-    tokio::join!(finishing, loads.count());
+    while pending.next().await.is_some() {
+        permits.clear();
+    }
     outcome.map_err(|_| io::Error::other("no thread could be started"))?
 }
 
@@ -113,27 +103,23 @@ fn warn_no_uring(error: io::Error) {
     tracing::warn!(event = "export", "no io_uring, so guest I/O is copied: {error}");
 }
 
-/// Executes a command. Also returns the access if the map cache could have served it.
+/// Executes a command, and returns its reply if it has one.
 async fn execute<R: GuestRequest>(
-    Context { file, cache, permits, gone }: Context<'_>,
+    Context { file, permits, gone }: Context<'_>,
     answer: &impl AsyncFn(R::Message) -> Option<R::Answer>,
     command: Command<R>,
-) -> (Reply<R>, Option<CacheMiss>) {
-    let mut missed = None;
-    let reply = match command {
-        Command::Map { tag, at, len, is_write } => {
-            let range = at..at + u64::from(len);
-            match file.map_direct(cache, range.clone(), is_write).await {
-                Ok(direct) => {
-                    missed = direct.as_ref().map(|_| CacheMiss { range, is_write });
-                    Reply::Permit(tag, direct.map(|direct| permits.begin(tag, direct)))
-                }
-                Err(error) => failure(file, tag, &error),
-            }
+) -> Option<Reply<R>> {
+    Some(match command {
+        Command::Map(tag, io) => match file.map_direct(io).await {
+            Ok(direct) => Reply::Permit(tag, direct.map(|direct| permits.begin(tag, direct))),
+            Err(error) => failure(file, tag, &error),
+        },
+        Command::Replenish => {
+            file.replenish().await;
+            return None;
         }
         Command::Io(tag, op) => {
-            let forwarded = execute_forwarded(file, cache, op, &mut missed);
-            match file.volume.interruptible(gone, forwarded).await {
+            match file.volume.interruptible(gone, execute_forwarded(file, op)).await {
                 Ok(read) => Reply::Done(tag, Ok(read)),
                 Err(error) => failure(file, tag, &error),
             }
@@ -142,25 +128,15 @@ async fn execute<R: GuestRequest>(
         Command::EndDirect(..) | Command::EndCached(..) | Command::CommitTimes => {
             unreachable!("handled on arrival")
         }
-    };
-    (reply, missed)
+    })
 }
 
-async fn execute_forwarded(
-    file: &ExportedFile,
-    cache: &Arc<MapCache>,
-    op: Op,
-    missed: &mut Option<CacheMiss>,
-) -> lunfs_core::Result<Vec<Buffer>> {
-    // The rarer operations are boxed, since they would bloat the future of every write.
+async fn execute_forwarded(file: &ExportedFile, op: Op) -> lunfs_core::Result<Vec<Buffer>> {
+    // The rarer operations are boxed, since they would bloat the future of every flush.
     let is_durable = match op {
         Op::Read { at, len } => return Box::pin(file.read(at, len)).await,
         Op::Write { at, pieces, is_durable, is_declined } => {
-            let end = at + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            *missed = file
-                .write(at, pieces, is_declined)
-                .await?
-                .then_some(CacheMiss { range: at..end, is_write: true });
+            Box::pin(file.write(at, pieces, is_declined)).await?;
             is_durable
         }
         Op::Zero { at, len, allocate, is_durable } => {
@@ -171,7 +147,7 @@ async fn execute_forwarded(
     };
     if is_durable {
         file.flush_for_client().await?;
-        file.permit_flushes(cache);
+        file.permit_flushes();
     }
     Ok(Vec::new())
 }
@@ -219,7 +195,7 @@ impl Permits {
                 direct.into_iter().for_each(|it| it.end(&end));
             }
             Command::EndCached(write, end) => {
-                file.volume.data.end_direct(DirectPermit::Cached(write), &end);
+                file.volume.data.end_direct(DirectPermit::Cached(write), end);
             }
             Command::CommitTimes => file.commit_times_later(),
             _ => return Some(command),

@@ -1,22 +1,25 @@
-//! The direct path of a guest thread: I/O between a request's memory and the LUN, without a copy.
+//! The direct path of a guest thread: I/O between a request's memory and the LUN, without the core.
+//! A write that needs an entry in the redo log goes to the LUN from there.
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
 //!       +-----miss--> Command::Map ---permit------^   |               |
-//!                         | no permit                 | ring full     | late, short I/O
+//!                         | no permit          log or | ring full     | late, short I/O
 //!                         +---------------------------+---------------+--> the copying path
 //! ```
 
 use std::io;
 
 use lunfs_core::env::{Instant, IoError};
-use lunfs_core::{CachedIo, DirectEnd, Route, Segment};
+use lunfs_core::{CachedIo, DirectEnd, FileIo, Route, Segment};
 use lunfs_sys::boottime;
 
+use super::in_flight::ActiveRequest;
 use super::mailbox::Command;
 use super::pipeline::{Action, GuestRequest, Pipeline};
-use super::uring::{GuestUring, RUN_MAX, Run};
+use super::uring::{GuestUring, RUN_MAX, Run, Vector};
 use crate::export::file::DIRECT_MAX;
+use crate::export::log_file::LogMemory;
 use crate::lun::Limits;
 
 /// Permission for direct I/O.
@@ -55,11 +58,12 @@ impl<R: GuestRequest> Pipeline<R> {
     /// Starts a request that qualifies.
     pub(super) fn try_direct(&mut self, tag: usize) -> io::Result<()> {
         let (at, len, is_write) = io_range(&self.in_flight.get(tag).action).expect("it qualifies");
-        match self.mailbox.cache.route(at..at + u64::from(len), is_write, boottime()) {
+        let range = at..at + u64::from(len);
+        match self.mailbox.cache.route(range.clone(), is_write, boottime()) {
             Route::Cached(cached) => self.queue_direct(tag, Some(Permit::FromCache(cached))),
-            Route::Logged => self.queue_direct(tag, None),
+            Route::Core => self.queue_direct(tag, None),
             Route::LookUp => {
-                self.send(Command::Map { tag, at, len, is_write });
+                self.send(Command::Map(tag, FileIo { range, is_write }));
                 Ok(())
             }
         }
@@ -69,13 +73,25 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn queue_direct(&mut self, tag: usize, permit: Option<Permit>) -> io::Result<()> {
         let active = self.in_flight.get_mut(tag);
         let is_write = matches!(active.action, Action::Write { .. });
+        let mut permit = permit;
+        if let Some(Permit::FromCache(write)) = &mut permit
+            && write.needs_entry()
+        {
+            if !active.begin_entry(write)? {
+                permit = None;
+            }
+            if self.mailbox.cache.begin_replenishing() {
+                self.send(Command::Replenish);
+            }
+        }
+        let active = self.in_flight.get_mut(tag);
         active.is_declined = permit.is_none();
-        active.permit = permit;
-        let Some((segments, until)) = active.permit.as_ref().map(Permit::parts) else {
-            return self.fall_back_to_copying(tag);
-        };
+        let Some(permit) = permit else { return self.fall_back_to_copying(tag) };
         let uring = self.uring.as_mut().expect("the ring outlives all permits");
-        let runs = runs_of(&mut active.request, is_write, segments, uring.limits())?;
+        let (segments, until) = permit.parts();
+        let runs = active.runs(is_write, segments, uring.limits());
+        active.permit = Some(permit);
+        let runs = runs?;
         if runs.is_empty() {
             return self.finish_direct(tag, &[]);
         }
@@ -119,21 +135,27 @@ impl<R: GuestRequest> Pipeline<R> {
         let is_write = matches!(active.action, Action::Write { .. });
         let (_, until) = active.permit.as_ref().expect("direct I/O has a permit").parts();
         let end = DirectEnd::decide(is_write, errors, || boottime() >= until);
-        self.return_permit(tag, end.clone());
-        end
+        self.return_permit(tag, end)
     }
 
-    fn return_permit(&mut self, tag: usize, end: DirectEnd) {
+    /// Returns what follows now.
+    fn return_permit(&mut self, tag: usize, end: DirectEnd) -> DirectEnd {
+        let end = match (self.in_flight.get_mut(tag).permit.take(), end) {
+            (Some(Permit::FromCore { .. }), end) => {
+                self.send(Command::EndDirect(tag, end.clone()));
+                end
+            }
+            (Some(Permit::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
+                self.send(Command::EndCached(write, end.clone()));
+                end
+            }
+            (Some(Permit::FromCache(cached)), end) => end.of_cached(cached),
+            (None, end) => end,
+        };
         if end == DirectEnd::Complete {
             self.mailbox.counts.direct.add(1);
         }
-        match (self.in_flight.get_mut(tag).permit.take(), end) {
-            (Some(Permit::FromCore { .. }), end) => self.send(Command::EndDirect(tag, end)),
-            (Some(Permit::FromCache(write)), end @ DirectEnd::InDoubt(_)) => {
-                self.send(Command::EndCached(write, end));
-            }
-            (Some(Permit::FromCache(_)) | None, _) => {}
-        }
+        end
     }
 
     /// Returns the permits of completed I/O, without finishing requests, and whether that was all.
@@ -147,31 +169,49 @@ impl<R: GuestRequest> Pipeline<R> {
     }
 }
 
-/// Pairs the segments with the request's memory, and zeroes that of holes.
-fn runs_of(
-    request: &mut impl GuestRequest,
-    is_write: bool,
-    segments: &[Segment],
-    limits: Limits,
-) -> io::Result<Vec<Run>> {
-    let (mut runs, mut from) = (Vec::new(), 0);
-    for segment in segments {
-        let end = from + segment.len;
-        while from < end {
-            let at = segment.at.map(|at| at + segment.len - (end - from));
-            let limit = at.filter(|_| is_write).map_or(RUN_MAX, |at| limits.len_at(at));
-            let len = RUN_MAX.min(limit).min(end - from);
-            match at {
-                Some(at) => {
-                    let memory = request.vectors(is_write, from as usize, len as usize)?;
-                    runs.push(Run { at, memory });
+impl<R: GuestRequest> ActiveRequest<R> {
+    /// Copies the data into the redo log, unless it lies there. `false`: the log has no room.
+    fn begin_entry(&mut self, write: &mut CachedIo) -> io::Result<bool> {
+        if self.in_log.is_none() {
+            self.in_log = write.reserve().map(LogMemory);
+            self.in_log.iter_mut().try_for_each(|memory| self.request.copy_data(memory))?;
+        }
+        Ok(self.in_log.as_mut().is_some_and(|LogMemory(space)| write.begin_entry(space)))
+    }
+
+    /// Pairs the segments with the memory of the data, and zeroes that of holes.
+    fn runs(
+        &mut self,
+        is_write: bool,
+        segments: &[Segment],
+        limits: Limits,
+    ) -> io::Result<Vec<Run>> {
+        let (mut runs, mut from) = (Vec::new(), 0);
+        for segment in segments {
+            let end = from + segment.len;
+            while from < end {
+                let at = segment.at.map(|at| at + segment.len - (end - from));
+                let limit = at.filter(|_| is_write).map_or(RUN_MAX, |at| limits.len_at(at));
+                let len = RUN_MAX.min(limit).min(end - from);
+                match at {
+                    Some(at) => {
+                        let memory = self.vectors(is_write, from as usize, len as usize)?;
+                        runs.push(Run { at, memory });
+                    }
+                    None => self.request.zero(from as usize, len as usize)?,
                 }
-                None => request.zero(from as usize, len as usize)?,
+                from += len;
             }
-            from += len;
+        }
+        Ok(runs)
+    }
+
+    fn vectors(&mut self, is_write: bool, from: usize, len: usize) -> io::Result<Vec<Vector>> {
+        match &mut self.in_log {
+            Some(memory) => Ok(vec![Vector::of(&mut memory[from..from + len])]),
+            None => self.request.vectors(is_write, from, len),
         }
     }
-    Ok(runs)
 }
 
 /// Offset, length and direction of a read or write.

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use super::direct::Permit;
 use super::pipeline::Action;
+use crate::export::log_file::LogMemory;
 
 /// Requests in flight.
 const REQUESTS_MAX: usize = 256;
@@ -23,6 +24,8 @@ pub struct ActiveRequest<R> {
     /// It has qualified for direct I/O, and got no permit.
     pub is_declined: bool,
     pub permit: Option<Permit>,
+    /// The data of a write, if it lies in the redo log. The memory of `request` is then unused.
+    pub in_log: Option<LogMemory>,
 }
 
 /// The requests in flight, indexed by tag.

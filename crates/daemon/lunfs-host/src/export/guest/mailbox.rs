@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use lunfs_core::export::BootTrace;
-use lunfs_core::{CachedIo, DirectEnd, MapCache};
+use lunfs_core::{CachedIo, DirectEnd, FileIo, MapCache};
 
 use super::direct::Permit;
 use super::pipeline::GuestRequest;
@@ -17,13 +17,10 @@ use crate::sys::wakeup::Wakeup;
 /// A message to the core thread.
 pub enum Command<R: GuestRequest> {
     Io(usize, Op),
-    /// Looks a range up in the map and requests a `Permit` for direct I/O.
-    Map {
-        tag: usize,
-        at: u64,
-        len: u32,
-        is_write: bool,
-    },
+    /// Loads the map cache for a request, and asks for a `Permit`.
+    Map(usize, FileIo),
+    /// Asks for more blocks and room for first writes. There is no reply.
+    Replenish,
     /// Returns a permit. There is no reply.
     EndDirect(usize, DirectEnd),
     /// Ends a cached write that failed and may still land. There is no reply.
@@ -69,7 +66,7 @@ pub enum Reply<R: GuestRequest> {
 /// The replies for a connection, and the state that both threads share.
 pub struct Mailbox<R: GuestRequest> {
     pub(super) bell: Wakeup,
-    pub cache: Arc<MapCache>,
+    pub(super) cache: Arc<MapCache>,
     pub(super) counts: Arc<IoCounts>,
     pub(super) boot_trace: Arc<BootTrace>,
     replies: Mutex<Vec<Reply<R>>>,
@@ -77,12 +74,16 @@ pub struct Mailbox<R: GuestRequest> {
 }
 
 impl<R: GuestRequest> Mailbox<R> {
-    pub fn new(counts: &Arc<IoCounts>, boot_trace: &Arc<BootTrace>) -> io::Result<Arc<Mailbox<R>>> {
-        let (cache, replies, is_closed) = Default::default();
+    pub fn new(
+        cache: &Arc<MapCache>,
+        counts: &Arc<IoCounts>,
+        boot_trace: &Arc<BootTrace>,
+    ) -> io::Result<Arc<Mailbox<R>>> {
+        let (replies, is_closed) = Default::default();
         let (bell, counts) = (Wakeup::new()?, Arc::clone(counts));
         Ok(Arc::new(Mailbox {
             bell,
-            cache,
+            cache: Arc::clone(cache),
             counts,
             boot_trace: Arc::clone(boot_trace),
             replies,

@@ -26,6 +26,8 @@ use super::in_flight::{ActiveRequest, COPIED_MAX, InFlight};
 use super::mailbox::{Command, Failure, Mailbox, Op, Outcome, Reply};
 use super::uring::{GuestUring, Vector};
 use crate::export::counts::IoKind;
+use crate::export::file::PIECE;
+use crate::export::log_file::LogMemory;
 use crate::lun::Buffer;
 
 /// What a validated request does.
@@ -67,6 +69,8 @@ pub unsafe trait GuestRequest: Send + 'static {
     fn vectors(&mut self, is_write: bool, from: usize, len: usize) -> io::Result<Vec<Vector>>;
     /// Zeroes a part of the data of a read.
     fn zero(&mut self, from: usize, len: usize) -> io::Result<()>;
+    /// Copies the data of a write.
+    fn copy_data(&self, to: &mut [u8]) -> io::Result<()>;
     /// The data of a write, in pieces for the core.
     fn take_data(&mut self, at: u64, len: u32) -> io::Result<Vec<Buffer>>;
 }
@@ -128,9 +132,22 @@ impl<R: GuestRequest> Pipeline<R> {
 
     /// Starts a request. With `is_durable`, a flush precedes the completion of a change.
     pub fn start(&mut self, request: R, action: Action, is_durable: bool) -> io::Result<()> {
-        if action == Action::Flush {
-            self.mailbox.cache.end_streak();
-        }
+        self.start_with(request, action, is_durable, None)
+    }
+
+    /// Memory into which a protocol may receive its next request, while writes are being logged.
+    pub fn memory_in_log(&self, len: u64) -> Option<LogMemory> {
+        self.mailbox.cache.reserve_ahead(len).map(LogMemory).filter(LogMemory::is_resident)
+    }
+
+    /// Like `start`, for a write whose data may lie in such memory.
+    pub fn start_with(
+        &mut self,
+        request: R,
+        action: Action,
+        is_durable: bool,
+        in_log: Option<LogMemory>,
+    ) -> io::Result<()> {
         if let Some((at, len, is_write)) = io_range(&action) {
             self.mailbox.boot_trace.note(at..at + u64::from(len), is_write, boottime);
         }
@@ -144,6 +161,7 @@ impl<R: GuestRequest> Pipeline<R> {
             is_direct,
             is_declined: false,
             permit: None,
+            in_log,
         };
         let tag = self.in_flight.add(active);
         if is_direct { self.try_direct(tag) } else { self.forward_to_core(tag) }
@@ -158,6 +176,10 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn fall_back_to_copying(&mut self, tag: usize) -> io::Result<()> {
         self.in_flight.get_mut(tag).is_direct = false;
         self.in_flight.direct -= 1;
+        if self.in_flight.get(tag).in_log.is_some() {
+            // The requests that it would wait for may need its memory in the log.
+            return self.forward_to_core(tag);
+        }
         self.in_flight.waiting.push_back(tag);
         self.start_waiting_copies()
     }
@@ -182,7 +204,10 @@ impl<R: GuestRequest> Pipeline<R> {
             }
             Action::Read { at, len } => (Op::Read { at, len }, len),
             Action::Write { at, len } => {
-                let pieces = active.request.take_data(at, len)?;
+                let pieces = match active.in_log.take() {
+                    Some(data) => data.chunks(PIECE as usize).map(Buffer::copy_of).collect(),
+                    None => active.request.take_data(at, len)?,
+                };
                 (Op::Write { at, pieces, is_durable, is_declined: active.is_declined }, len)
             }
             Action::Zero { at, len, allocate } => (Op::Zero { at, len, allocate, is_durable }, 0),

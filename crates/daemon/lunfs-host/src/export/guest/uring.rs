@@ -43,6 +43,12 @@ pub struct Vector(pub libc::iovec);
 // SAFETY: this is only an address range, which no code but the kernel's dereferences.
 unsafe impl Send for Vector {}
 
+impl Vector {
+    pub fn of(bytes: &mut [u8]) -> Vector {
+        Vector(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() })
+    }
+}
+
 /// A contiguous LUN range of at most `RUN_MAX` bytes, and memory of the same length.
 #[derive(Debug)]
 pub struct Run {

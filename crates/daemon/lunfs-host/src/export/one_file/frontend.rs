@@ -18,11 +18,13 @@ use lunfs_core::{Fallocate, Space};
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 
-use super::receive::{Received, receive};
+use super::receive::{COPY_MAX, Payload, Received, receive};
 use super::session::{Answer, Message, View};
 use crate::export::guest::{
     Action, Descriptor, Failure, Finished, Frontend, GuestRequest, Pipeline, Round, Vector,
 };
+use crate::export::log_file::LogMemory;
+use crate::fuse_wire::channel::WRITE_MAX;
 use crate::fuse_wire::request::{Operation, Request, WriteHead};
 use crate::fuse_wire::{channel, encode};
 use crate::lun::Buffer;
@@ -36,6 +38,8 @@ const COMPLETED_BYTES_MAX: usize = 1 << 20;
 const BYTES_MAX: usize = 16 << 20;
 /// Unanswered messages.
 const ASKED_MAX: usize = 16;
+/// After a large write, this many requests may be received into the redo log.
+const STREAM_GAP: u32 = 16;
 
 /// A request for the pipeline.
 pub struct Io {
@@ -44,6 +48,8 @@ pub struct Io {
     action: Action,
     /// The data of a write, or that of a read once it needs memory.
     data: Option<Buffer>,
+    /// Instead of that, until the write starts.
+    in_log: Option<LogMemory>,
     is_durable: bool,
     /// Beyond the end of the file, it extends that.
     may_grow: bool,
@@ -51,7 +57,7 @@ pub struct Io {
 
 impl Io {
     fn new(unique: u64, handle: u64, action: Action) -> Io {
-        Io { unique, handle, action, data: None, is_durable: false, may_grow: false }
+        Io { unique, handle, action, data: None, in_log: None, is_durable: false, may_grow: false }
     }
 
     fn len(&self) -> usize {
@@ -85,12 +91,16 @@ unsafe impl GuestRequest for Io {
     }
 
     fn vectors(&mut self, _is_write: bool, from: usize, len: usize) -> io::Result<Vec<Vector>> {
-        let iov_base = self.part(from, len).as_mut_ptr().cast();
-        Ok(vec![Vector(libc::iovec { iov_base, iov_len: len })])
+        Ok(vec![Vector::of(self.part(from, len))])
     }
 
     fn zero(&mut self, from: usize, len: usize) -> io::Result<()> {
         self.part(from, len).fill(0);
+        Ok(())
+    }
+
+    fn copy_data(&self, to: &mut [u8]) -> io::Result<()> {
+        to.copy_from_slice(self.data.as_ref().expect("a write has its data"));
         Ok(())
     }
 
@@ -113,6 +123,8 @@ pub struct FileFrontend {
     gate: Gate,
     asked: usize,
     bytes: usize,
+    /// The requests since the last large write, up to `STREAM_GAP`.
+    since_large: u32,
 }
 
 impl Frontend for FileFrontend {
@@ -144,7 +156,15 @@ impl Frontend for FileFrontend {
 
 impl FileFrontend {
     pub fn new(pipeline: Pipeline<Io>, fuse: Arc<File>, view: View) -> FileFrontend {
-        FileFrontend { pipeline, fuse, view, gate: Gate::Open, asked: 0, bytes: 0 }
+        FileFrontend {
+            pipeline,
+            fuse,
+            view,
+            gate: Gate::Open,
+            asked: 0,
+            bytes: 0,
+            since_large: STREAM_GAP,
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -160,17 +180,26 @@ impl FileFrontend {
             if !self.has_room() || self.bytes >= bytes_max {
                 break;
             }
-            let io = match receive(&self.fuse)? {
+            let is_stream = self.since_large < STREAM_GAP;
+            let in_log = is_stream.then(|| self.pipeline.memory_in_log(WRITE_MAX.into())).flatten();
+            let io = match receive(&self.fuse, in_log)? {
                 Received::Nothing => break,
                 Received::Unmounted => return Ok(Round::Ended),
                 Received::Write(unique, WriteHead { handle, at, len, kind }, data) => {
-                    let io = Io::new(unique, handle, Action::Write { at, len });
-                    Some(Io { data: Some(data), is_durable: kind.durable, may_grow: true, ..io })
+                    let mut io = Io::new(unique, handle, Action::Write { at, len });
+                    match data {
+                        Payload::Own(buffer) => io.data = Some(buffer),
+                        Payload::InLog(memory) => io.in_log = Some(memory),
+                    }
+                    if len as usize > COPY_MAX {
+                        self.since_large = 0;
+                    }
+                    Some(Io { is_durable: kind.durable, may_grow: true, ..io })
                 }
                 Received::Other(request) => self.route(request),
             };
             io.map_or(Ok(()), |io| self.prepare_and_start(io))?;
-            round = Round::Worked;
+            (round, self.since_large) = (Round::Worked, STREAM_GAP.min(self.since_large + 1));
         }
         Ok(round)
     }
@@ -207,7 +236,7 @@ impl FileFrontend {
         None
     }
 
-    fn prepare_and_start(&mut self, io: Io) -> io::Result<()> {
+    fn prepare_and_start(&mut self, mut io: Io) -> io::Result<()> {
         let Some(handle) = self.view.table.handles.get(&io.handle).filter(|it| !it.is_refused)
         else {
             self.reply(io.unique, Err(Errno::IO));
@@ -217,6 +246,8 @@ impl FileFrontend {
         if (handle.may_write || !is_change) && io.end() <= self.view.size {
             return self.start(io);
         }
+        // The core may need the log's memory for this message.
+        io.data = io.in_log.take().map(|memory| Buffer::copy_of(&memory)).or(io.data);
         let writer = is_change.then_some(io.handle);
         let size_min = if io.may_grow { io.end() } else { 0 };
         let message = Message::Prepare { unique: io.unique, writer, size_min };
@@ -237,8 +268,8 @@ impl FileFrontend {
             return Ok(());
         }
         self.bytes += io.len();
-        let (action, is_durable) = (io.action, io.is_durable);
-        self.pipeline.start(io, action, is_durable)
+        let (action, is_durable, in_log) = (io.action, io.is_durable, io.in_log.take());
+        self.pipeline.start_with(io, action, is_durable, in_log)
     }
 
     fn ask(&mut self, message: Message) {

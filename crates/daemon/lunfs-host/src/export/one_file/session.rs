@@ -78,14 +78,14 @@ impl<'a> Session<'a> {
     /// none is in flight afterwards.
     pub async fn serve(&self, ended: impl Future<Output = ()>) -> io::Result<()> {
         let (mailbox, fuse) = (
-            Mailbox::new(&self.file.counts, &self.file.boot_trace)?,
+            Mailbox::new(&self.file.cache, &self.file.counts, &self.file.boot_trace)?,
             Arc::clone(&self.state.mount.fuse),
         );
         let answer = async |message| {
             let (unique, result) = self.execute(message).await;
             if self.state.table().borrow().writers.is_empty() {
                 // The next writer's first write must recheck the ownership of the redo log.
-                mailbox.cache.clear();
+                self.file.cache.clear();
             }
             let is_stopped = result.as_ref().is_err_and(|error| error.kind == Kind::Stopped);
             let result = result.or_errno().flatten();

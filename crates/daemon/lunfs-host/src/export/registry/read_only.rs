@@ -46,7 +46,6 @@ impl Exports {
                 export.file.upgrade().filter(|it| it.refuses_writes() != is_protected)
             {
                 file.set_write_protected(is_protected);
-                file.caches_outdated.send_replace(());
                 let does = if is_protected {
                     "refuses writes: its mount is read-only"
                 } else {

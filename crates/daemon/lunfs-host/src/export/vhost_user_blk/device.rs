@@ -60,6 +60,10 @@ unsafe impl GuestRequest for Started {
         Ok(self.request.data(false, from, len).iter().try_for_each(Span::zero)?)
     }
 
+    fn copy_data(&self, to: &mut [u8]) -> io::Result<()> {
+        Ok(self.request.read_payload(0, to)?)
+    }
+
     fn take_data(&mut self, at: u64, len: u32) -> io::Result<Vec<Buffer>> {
         Ok(self.request.copy_payload(pieces(at, len).map(|(_, len)| len))?)
     }

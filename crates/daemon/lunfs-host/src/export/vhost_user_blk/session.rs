@@ -60,7 +60,8 @@ pub async fn serve(
     ended: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let size = file.size().await.map_err(io::Error::other)?;
-    let (client, mailbox) = (client.into_std()?, Mailbox::new(&file.counts, &file.boot_trace)?);
+    let (client, mailbox) =
+        (client.into_std()?, Mailbox::new(&file.cache, &file.counts, &file.boot_trace)?);
     let (shared, guest, done) = (Arc::<Shared>::default(), file.new_guest(peer), Notify::new());
     let (disk, serial) = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
     let device = |pipeline| Device::new(client, pipeline, disk, serial, Arc::clone(&shared));

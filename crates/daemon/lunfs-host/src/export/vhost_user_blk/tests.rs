@@ -202,8 +202,11 @@ fn only_one_parked_request_searches_for_space() {
     put(&file, AVAILABLE, &[0, 4, 0, 2, 4, 6]);
     let (client, _guest) = UnixStream::pair().unwrap();
     let (commands, _received) = mpsc::unbounded_channel();
-    let pipeline =
-        Pipeline::new(Mailbox::new(&Arc::default(), &Arc::default()).unwrap(), commands, None);
+    let pipeline = Pipeline::new(
+        Mailbox::new(&Arc::default(), &Arc::default(), &Arc::default()).unwrap(),
+        commands,
+        None,
+    );
     let mut server = Device::new(
         client,
         pipeline,

@@ -244,12 +244,17 @@ impl Request {
         parts.flat_map(|(from, len)| self.writable.parts(from, len)).map(|(_, span)| span)
     }
 
-    /// Copies the data of a write into buffers of the given lengths.
+    /// Copies a part of the data of a write.
+    pub fn read_payload(&self, from: usize, to: &mut [u8]) -> Result<(), Lost> {
+        self.readable.read(HEADER + from, to)
+    }
+
+    /// Copies all of it into buffers of the given lengths.
     pub fn copy_payload(&self, lens: impl Iterator<Item = usize>) -> Result<Vec<Buffer>, Lost> {
-        let mut from = HEADER;
+        let mut from = 0;
         let piece = |len| {
             let mut piece = Buffer::unfilled(len);
-            self.readable.read(from, &mut piece)?;
+            self.read_payload(from, &mut piece)?;
             from += len;
             Ok(piece)
         };

@@ -255,7 +255,7 @@ impl Watch {
             upgrade: Some(upgrade_state(&volume.current_superblock())),
             room: Some(self.room()),
             unmaps: Some(volume.store.unmap_unit().is_ok()),
-            offloads: Some(volume.data.zeroes_ahead.get()),
+            offloads: Some(volume.data.has_offload_option.get()),
             started_ms: Some(self.started_ms),
             now_ms: now_ms(),
             heartbeat_ms: volume.superblock().timing.heartbeat_ms.into(),

@@ -6,7 +6,7 @@ use std::ops::Range;
 const STREAMS: usize = 8;
 
 /// The byte ranges that consecutive writes have covered, the most recent first.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct Streams([Range<u64>; STREAMS]);
 
 impl Streams {
@@ -17,6 +17,12 @@ impl Streams {
         self.0[..=found.unwrap_or(STREAMS - 1)].rotate_right(1);
         self.0[0] = start..write.end;
         write.start - start
+    }
+
+    /// What `note` has returned for a recent write, or 0 if its stream is forgotten.
+    pub fn length_before(&self, write: &Range<u64>) -> u64 {
+        let stream = self.0.iter().find(|stream| stream.contains(&write.start));
+        stream.map_or(0, |stream| write.start - stream.start)
     }
 }
 
@@ -32,6 +38,7 @@ mod tests {
             for other in 1..=others {
                 assert_eq!(streams.note(other * 1000..other * 1000 + 1), 0);
             }
+            assert_eq!(streams.length_before(&(110..120)), expected / 2);
             assert_eq!(streams.note(120..130), expected, "after {others}");
         }
     }

@@ -1,0 +1,287 @@
+//! First writes of a guest thread, to blocks that the core has lent it (R45).
+
+use std::rc::Rc;
+
+use futures_util::future::join;
+use lunfs_core::env::Env;
+use lunfs_core::{FileId, Kind, Route, Volume};
+use lunfs_format::kind;
+
+use crate::support::disks::*;
+use crate::support::exports::{Export, GuestLun, machine};
+use crate::support::*;
+
+const B: u64 = BLOCK_SIZE;
+const SIZE: u64 = 32 * EXTENT;
+/// The byte of the snapshot.
+const OLD: u8 = 9;
+
+/// A guest above a snapshot. Its first write has armed the redo log.
+struct Guest {
+    env: Env,
+    lun: Rc<MemoryLun>,
+    host: Rc<Volume>,
+    disk: FileId,
+    export: Export,
+}
+
+impl Guest {
+    /// Writes as its thread does. Returns whether that bypassed the core.
+    async fn write(&self, at: u64, len: u64, byte: u8) -> bool {
+        let lun = GuestLun(Rc::clone(&self.env.lun));
+        self.export.write_direct(&lun, at, &vec![byte; len as usize]).await
+    }
+
+    async fn flush(&self) {
+        self.export.file.flush_for_client().await.expect("flush");
+        self.export.file.permit_flushes();
+    }
+
+    /// The first byte of a block, as its thread reads it.
+    async fn read(&self, at: u64) -> u8 {
+        let lun = GuestLun(Rc::clone(&self.env.lun));
+        let parts = self.export.file.read_direct(&lun, at..at + B).await.expect("read");
+        parts.expect("it is direct")[0][0]
+    }
+}
+
+async fn snapshotted_disk(host: &Volume) -> FileId {
+    let disk = disk(host, "d", SIZE).await;
+    put(host, disk, 0, &vec![OLD; SIZE as usize]).await;
+    host.disks.snapshot(disk, b"s").await.expect("snapshot");
+    disk
+}
+
+async fn start(env: &Env, lun: &Rc<MemoryLun>, host: &Rc<Volume>, export: Export) -> Guest {
+    assert!(export.admits(1).await);
+    export.write(SIZE - B, &[OLD; B as usize]).await;
+    let disk = host.dirs.lookup(host.root(), b"d").await.expect("lookup").id;
+    Guest { env: env.clone(), lun: Rc::clone(lun), host: Rc::clone(host), disk, export }
+}
+
+fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
+    let (env, time, lun) = env_with_lun(64 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        on_two_hosts(&env, async |a, b| {
+            let export = Export::new(a, &machine(1), snapshotted_disk(a).await, false).await;
+            scenario(&start(&env, &lun, a, export).await, b).await;
+        })
+        .await;
+        check_clean(&env).await;
+    });
+}
+
+async fn byte_at(host: &Volume, disk: FileId, at: u64) -> u8 {
+    host.data.read(disk, at, 1).await.expect("read")[0]
+}
+
+#[test]
+fn first_writes_bypass_the_core_and_every_reader_sees_them() {
+    with_guest(async |guest, other| {
+        let mut expected = vec![OLD; SIZE as usize];
+        let writes = [(B, B), (5 * B, 3 * B), (EXTENT - B, 2 * B), (4 * EXTENT, 3 * EXTENT)];
+        for (byte, (at, len)) in (1..).zip(writes) {
+            assert!(guest.write(at, len, byte).await, "{at}");
+            expected[at as usize..][..len as usize].fill(byte);
+            assert_eq!(guest.read(at).await, byte);
+            assert_eq!(byte_at(&guest.host, guest.disk, at).await, byte);
+        }
+        assert!(guest.write(20 * EXTENT, B, OLD + 1).await);
+        expected[20 * EXTENT as usize..][..B as usize].fill(OLD + 1);
+        assert_eq!(first_difference(&bytes(other, guest.disk).await, &expected), None);
+    });
+}
+
+#[test]
+fn a_part_of_a_new_block_goes_through_the_core_and_keeps_the_writes_of_the_thread() {
+    with_guest(async |guest, other| {
+        assert!(guest.write(0, B, 1).await);
+        assert!(!guest.write(B + 512, 512, 2).await);
+        assert!(guest.write(512, 512, 3).await, "its block has data");
+        for (at, byte) in [(0, 1), (512, 3), (B, OLD), (B + 512, 2)] {
+            assert_eq!(byte_at(other, guest.disk, at).await, byte, "{at}");
+        }
+    });
+}
+
+#[test]
+fn a_new_block_shows_the_snapshot_until_its_write_has_completed() {
+    with_guest(async |guest, _| {
+        assert!(guest.write(0, B, 1).await);
+        guest.lun.once(Fault::Hold, |request| request.len == 2 * B as usize);
+        join(guest.write(2 * B, 2 * B, 2), async {
+            let [write] = guest.lun.wait_held().await;
+            assert_eq!(guest.read(2 * B).await, OLD);
+            assert_eq!(byte_at(&guest.host, guest.disk, 2 * B).await, OLD);
+            guest.lun.release(&write);
+        })
+        .await;
+        assert_eq!(guest.read(2 * B).await, 2);
+    });
+}
+
+#[test]
+fn a_snapshot_waits_for_a_first_write_and_has_it() {
+    with_guest(async |guest, other| {
+        assert!(guest.write(0, B, 1).await);
+        guest.lun.once(Fault::Hold, |request| request.len == 2 * B as usize);
+        let snapshot = async {
+            let [write] = guest.lun.wait_held().await;
+            let release = async {
+                sleep(&guest.env, 300).await;
+                guest.lun.release(&write);
+            };
+            join(other.disks.snapshot(guest.disk, b"t"), release).await.0.expect("snapshot");
+        };
+        join(guest.write(2 * B, 2 * B, 2), snapshot).await;
+        guest.write(2 * B, B, 3).await;
+        let copy = clone(other, guest.disk, Some("t"), "copy").await;
+        assert_eq!([byte_at(other, copy, 0).await, byte_at(other, copy, 2 * B).await], [1, 2]);
+    });
+}
+
+#[test]
+fn a_first_write_needs_a_flush_through_the_core_and_is_then_overwritten_without_an_entry() {
+    with_guest(async |guest, _| {
+        guest.flush().await;
+        assert!(guest.write(0, B, 1).await);
+        let (file, now) = (&guest.export.file, || guest.env.clock.now());
+        file.permit_flushes();
+        assert!(!file.cache.is_clean(now()));
+        guest.flush().await;
+        assert!(file.cache.is_clean(now()) && guest.write(0, B, 2).await);
+        let Route::Cached(write) = file.cache.route(0..B, true, now()) else { panic!("a miss") };
+        assert!(!write.needs_entry());
+    });
+}
+
+#[test]
+fn a_second_export_of_the_disk_sees_the_first_writes_of_the_first() {
+    with_guest(async |guest, _| {
+        let (cache, data) = (std::sync::Arc::default(), &guest.host.data);
+        let miss = || lunfs_core::FileIo { range: 0..B, is_write: false };
+        data.load_cache(guest.disk, &cache, miss()).await.expect("load");
+        assert!(cache.begin(0..B, false, guest.env.clock.now()).is_some());
+        assert!(guest.write(0, B, 1).await);
+        data.load_cache(guest.disk, &cache, miss()).await.expect("load");
+        assert!(cache.begin(0..B, false, guest.env.clock.now()).is_none(), "it has the old block");
+    });
+}
+
+#[test]
+fn another_host_gets_the_lent_blocks_of_a_guest() {
+    let filled = [false, true].map(|has_loan| {
+        let mut blocks = 0;
+        with_guest(async |guest, other| {
+            for extent in 0..8 {
+                match has_loan {
+                    true => assert!(guest.write(2 * extent * EXTENT, EXTENT, 1).await),
+                    false => guest.export.write(2 * extent * EXTENT, &[1; EXTENT as usize]).await,
+                }
+            }
+            let filler = disk(other, "filler", 1 << 30).await;
+            let error = loop {
+                match other.data.write(filler, blocks * B, vec![1; EXTENT as usize]).await {
+                    Ok(_) => blocks += 64,
+                    Err(error) => break error,
+                }
+            };
+            assert_eq!(error.kind, Kind::NoSpace);
+        });
+        blocks
+    });
+    assert_eq!(filled[0], filled[1]);
+}
+
+/// The log has four segments of 1 MiB.
+#[test]
+fn writes_go_on_while_a_half_full_log_is_flushed() {
+    with_guest(async |guest, _| {
+        guest.lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
+        for extent in 0..10 {
+            assert!(within(&guest.env, 50, guest.write(extent * EXTENT, EXTENT, 1)).await);
+            sleep(&guest.env, 1).await;
+        }
+        let [record] = guest.lun.wait_held().await;
+        assert!(within(&guest.env, 50, guest.write(10 * EXTENT, EXTENT, 1)).await);
+        guest.lun.release(&record);
+        for extent in 11..31 {
+            sleep(&guest.env, 10).await;
+            assert!(guest.write(extent * EXTENT, EXTENT, 1).await, "{extent}");
+        }
+    });
+}
+
+#[test]
+fn the_first_writes_of_a_guest_thread_outlive_its_daemon() {
+    let (env, time, lun) = env_with_lun(64 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let (machine, dying) = (machine(1), mount(&env, "a").await);
+        let work = async {
+            let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
+            let guest = start(&env, &lun, &dying, export).await;
+            assert!(guest.write(0, B, 1).await && guest.write(B, B, 2).await);
+            guest.flush().await;
+            // An overwrite without an entry, a first write, and an overwrite of that.
+            for (at, byte) in [(0, 3), (EXTENT, 4), (EXTENT, 5)] {
+                assert!(guest.write(at, B, byte).await);
+            }
+            guest.disk
+        };
+        let disk = served(&[&dying], Box::pin(work)).await;
+        env.fence.release_liveness_lock(dying.slot());
+        let next = mount(&env, "a").await;
+        let resume = async {
+            let export = Export::new(&next, &machine, disk, false).await;
+            assert!(export.admits(1).await);
+            for (at, byte) in [(0, 3), (B, 2), (2 * B, OLD), (EXTENT, 5)] {
+                assert_eq!(byte_at(&next, disk, at).await, byte, "{at}");
+            }
+        };
+        then_unmount(&next, Box::pin(resume)).await;
+        check_clean(&env).await;
+    });
+}
+
+#[test]
+fn a_trim_waits_for_no_other_request_and_the_next_flush_frees_its_blocks() {
+    with_guest(async |guest, _| {
+        assert!(guest.write(0, 4 * B, 1).await);
+        guest.flush().await;
+        let (file, blocks) =
+            (&guest.export.file, async || status(&guest.host, guest.disk).await.blocks);
+        let before = blocks().await;
+        guest.lun.once(Fault::Hold, |request| request.len == 2 * B as usize);
+        join(guest.write(EXTENT, 2 * B, 2), async {
+            let [write] = guest.lun.wait_held().await;
+            within(&guest.env, 50, file.zero(B, 5 * B, false)).await.expect("trim");
+            guest.lun.release(&write);
+        })
+        .await;
+        assert!(!file.cache.is_clean(guest.env.clock.now()));
+        for (block, byte) in [(0, 1), (1, 0), (5, 0), (6, OLD)] {
+            assert_eq!(guest.read(block * B).await, byte, "{block}");
+        }
+        guest.flush().await;
+        assert_eq!(blocks().await, before + 2 - 3);
+    });
+}
+
+/// Each write-back logged most leaves of the map again.
+#[test]
+fn scattered_first_writes_are_logged_together_and_within_seconds() {
+    with_guest(async |guest, _| {
+        guest.host.disks.resize_disk(guest.disk, 400 * EXTENT).await.expect("resize");
+        for extent in 100..400 {
+            guest.write(extent * EXTENT, B, 1).await;
+        }
+        let images_after = async |ms| {
+            sleep(&guest.env, ms).await;
+            guest.host.counters().images_logged
+        };
+        let images = [images_after(1500).await, images_after(1500).await, images_after(4000).await];
+        assert!(images[0] == images[1] && images[1] < images[2], "{images:?}");
+    });
+}
