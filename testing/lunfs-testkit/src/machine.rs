@@ -38,6 +38,10 @@ pub trait Daemon {
     }
     /// Follows the publication of an entry.
     fn has_published(&self) {}
+    /// Whether a log's header can be written.
+    fn may_write(&self) -> bool {
+        true
+    }
     /// Whether a log gets more memory.
     fn has_memory(&self) -> bool {
         true
@@ -167,6 +171,9 @@ impl LogFile for OneThreadLog {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        if at == 0 && !self.0.daemon.may_write() {
+            return Err(io::ErrorKind::Other.into());
+        }
         self.0.change(|contents| contents.write(at, bytes));
         Ok(())
     }

@@ -285,3 +285,16 @@ fn scattered_first_writes_are_logged_together_and_within_seconds() {
         assert!(images[0] == images[1] && images[1] < images[2], "{images:?}");
     });
 }
+
+/// The second export stayed clean, so its flushes left out the first writes of the other.
+#[test]
+fn no_flush_bypasses_the_core_while_another_export_has_the_loan() {
+    with_guest(async |guest, _| {
+        let second = Export::new(&guest.host, &machine(2), guest.disk, true).await;
+        assert!(guest.write(0, B, 1).await);
+        guest.flush().await;
+        second.file.permit_flushes();
+        assert!(guest.write(B, B, 2).await);
+        assert!(!second.file.cache.is_clean(guest.env.clock.now()));
+    });
+}

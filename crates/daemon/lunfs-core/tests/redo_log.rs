@@ -30,11 +30,17 @@ const fn client(pid: u64, start: u64) -> Client {
 struct Faults {
     changes_left: Cell<u64>,
     is_full: Cell<bool>,
+    /// They cannot write a header.
+    is_broken: Cell<bool>,
 }
 
 impl Daemon for Faults {
     fn reaches_next_change(&self) -> bool {
         self.changes_left.replace(self.changes_left.get().saturating_sub(1)) > 0
+    }
+
+    fn may_write(&self) -> bool {
+        !self.is_broken.get()
     }
 
     fn has_memory(&self) -> bool {
@@ -50,7 +56,8 @@ struct LogDir {
 impl LogDir {
     fn new() -> LogDir {
         let machine = MemoryMachine::new([9; 16], SEGMENT);
-        let faults = Rc::new(Faults { changes_left: u64::MAX.into(), is_full: false.into() });
+        let (is_full, is_broken) = Default::default();
+        let faults = Rc::new(Faults { changes_left: u64::MAX.into(), is_full, is_broken });
         machine.processes.borrow_mut().insert(LIVING.pid);
         LogDir { machine: machine.seen_by(Rc::<Faults>::clone(&faults)), faults }
     }
@@ -95,7 +102,7 @@ fn change(at: u64, bytes: &[u8]) -> Change {
 }
 
 fn flush(log: &RedoLog) {
-    log.flushed(log.start_flush(), None);
+    log.flushed(log.start_flush(), None).expect("flushed");
 }
 
 /// The offsets of the changes that the next daemon would replay for this client.
@@ -125,7 +132,7 @@ fn unflushed_changes_are_replayed_only_for_their_client() {
     // It completes during the flush, which therefore may not cover it.
     assert!(in_flight.publish());
     dir.write(&first, 8192, b"accepted");
-    first.flushed(upto, None);
+    first.flushed(upto, None).expect("flushed");
     let zeroed = Change::Zero { at: 1 << 40, len: 1 << 30, allocate: true };
     assert!(dir.entry(&first, &zeroed).publish());
     drop(first);
@@ -165,7 +172,7 @@ fn a_segment_is_reused_only_when_its_entries_are_durable() {
     let first_three = log.start_flush();
     (3..8).for_each(|n| dir.write(&log, n, &large));
     assert!(dir.begin(&log, &change(0, b"more")).unwrap().is_none());
-    log.flushed(first_three, None);
+    log.flushed(first_three, None).expect("flushed");
     (8..10).for_each(|n| dir.write(&log, n, &large));
     assert!(dir.begin(&log, &change(0, b"more")).unwrap().is_none(), "the second has entry 3");
     assert_eq!(offsets_now(&dir), Vec::from_iter(3..10));
@@ -188,7 +195,7 @@ fn full_log_flushes_changes_that_completed_during_the_last_flush() {
     }
     let upto = log.start_flush();
     assert!(oldest.publish());
-    log.flushed(upto, None);
+    log.flushed(upto, None).expect("flushed");
     assert!(dir.begin(&log, &change(0, &large)).unwrap().is_none());
     assert!(log.has_unflushed());
     flush(&log);
@@ -228,6 +235,20 @@ fn a_change_that_gets_no_memory_leaves_the_other_entries_valid() {
     assert!(dir.begin(&log, &change(1, &[1; 1 << 20])).is_err());
     dir.write(&log, 2, b"its memory is allocated");
     assert_eq!(offsets_now(&dir), [0, 2]);
+}
+
+/// Its range was overwritten without an entry, and the next daemon replayed the old data.
+#[test]
+fn an_entry_stays_if_the_header_cannot_drop_it() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    dir.write(&log, 0, b"accepted");
+    dir.faults.is_broken.set(true);
+    assert!(log.flushed(log.start_flush(), None).is_err());
+    assert!(log.divert_direct_write(0, 4096));
+    dir.faults.is_broken.set(false);
+    flush(&log);
+    assert!(!log.divert_direct_write(0, 4096) && offsets_now(&dir).is_empty());
 }
 
 /// A log as version 0.5.0 leaves it, with a durable, a failed, a valid and a torn entry.

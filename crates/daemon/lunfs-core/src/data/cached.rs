@@ -36,13 +36,6 @@ struct Load<'a> {
     inode: Rc<Inode>,
 }
 
-impl Load<'_> {
-    /// R13: the writes of a cache that has the loan reach no other.
-    fn is_excluded(&self) -> bool {
-        self.state.loan().is_some_and(|loan| !Arc::ptr_eq(&loan.cache, self.cache))
-    }
-}
-
 impl DataPath {
     /// Caches the map around a range, if this host holds the file. After a write, the cache accepts
     /// overwrites of committed blocks.
@@ -72,8 +65,9 @@ impl DataPath {
         };
         let (state, inode) = (self.inodes.state(contents.id), self.inodes.current_ref(contents.id));
         let load = Load { cache, state, inode };
-        let is_declined =
-            !has_map(&load.inode) || load.is_excluded() || range.end > load.inode.size;
+        let is_declined = !has_map(&load.inode)
+            || load.state.is_lent_to_other(cache)
+            || range.end > load.inode.size;
         if is_declined
             || is_write && (terms().is_none() || !self.chains.is_prepared(file, effect).await?)
         {
@@ -127,6 +121,7 @@ impl DataPath {
         let id = self.inodes.current_ref(file).top.map_or(file, FileId::from);
         let Some(guard) = self.locks.try_shared_if_held(id.into()) else { return };
         let is_clean = self.inodes.has_only_new_times_guarded(&self.inodes.state(id))
+            && !self.inodes.state(id).is_lent_to_other(cache)
             && (id == file || !self.inodes.state(file).is_dirty())
             && self.store.journal().has_committed_data(&[file.addr, id.addr]);
         if is_clean && self.device.has_lease() && self.device.env.lun.has_plain_flush() {
@@ -166,7 +161,7 @@ impl DataPath {
         let known = found.into_iter().filter_map(|(index, top, backing)| {
             self.known_extent(load, index, self.inodes.renew_entry(state.id, index, top), backing)
         });
-        if !load.is_excluded() {
+        if !load.state.is_lent_to_other(cache) {
             cache.insert(&self.chains.budget, known.collect());
         }
         Ok(())

@@ -93,8 +93,7 @@ impl BlockFile {
 async fn flush_without_times(volume: &Volume, id: FileId, log: Option<&Rc<RedoLog>>) -> Result<()> {
     let flush = log.map(|log| (log, log.start_flush()));
     volume.data.sync_own_data(id).await?;
-    flush.into_iter().for_each(|(log, flush)| log.flushed(flush, None));
-    Ok(())
+    flush.map_or(Ok(()), |(log, flush)| log.flushed(flush, None))
 }
 
 async fn flush_with_times(
@@ -116,5 +115,5 @@ async fn flush_with_times(
         log.note_changed();
     }
     let ctime = attr.filter(|_| matches!(has_times, Ok(true))).map(|attr| nanoseconds(attr.ctime));
-    has_times.map(|_| log.flushed(flush, ctime.map(|ctime| ctime.saturating_sub(skew))))
+    has_times.and_then(|_| log.flushed(flush, ctime.map(|ctime| ctime.saturating_sub(skew))))
 }

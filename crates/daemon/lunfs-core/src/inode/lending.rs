@@ -33,7 +33,7 @@ impl Inodes {
             state.extent_guards.map_caches.clear_others(cache);
             state.loan.replace(Some(self.store.open_loan(cache)));
         }
-        state.loan().filter(|loan| Arc::ptr_eq(&loan.cache, cache))
+        state.loan().filter(|_| !state.is_lent_to_other(cache))
     }
 
     /// The map entry including all completed writes. The caller holds the file's guard.

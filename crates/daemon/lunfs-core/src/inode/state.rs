@@ -4,12 +4,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use lunfs_format::{BlockNo, Holder, Inode, Lock, MapEntry};
 
 use super::extent_guards::ExtentGuards;
 use super::handles::Handles;
 use super::pending_extent::{NewestBlocks, PendingExtent};
+use crate::map_cache::MapCache;
 use crate::placement::Streams;
 use crate::store::allocate::loan::Loan;
 use crate::types::FileId;
@@ -106,6 +108,11 @@ pub struct InodeState {
 impl InodeState {
     pub(crate) fn loan(&self) -> Option<Rc<Loan>> {
         self.loan.borrow().clone()
+    }
+
+    /// Whether another cache has its loan, of whose writes this one would not learn (R13, R43).
+    pub(crate) fn is_lent_to_other(&self, cache: &Arc<MapCache>) -> bool {
+        self.loan().is_some_and(|loan| !Arc::ptr_eq(&loan.cache, cache))
     }
 
     /// Whether its loan or a pending extent has a reservation in the group with this lock.

@@ -22,6 +22,8 @@ use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 pub const LAYOUT: LogLayout = LogLayout { segments: 32, data_len: 4 << 20 };
 const MAPPED_LEN: usize = LAYOUT.file_len() as usize;
 const PAGE: usize = 4096;
+/// Btrfs, ZFS and bcachefs, on which even a write to allocated memory may find no space.
+const COPYING_ON_WRITE: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
 
 /// An open log, which stays locked until both its descriptor and its mapping are gone.
 pub struct Log {
@@ -43,7 +45,11 @@ unsafe impl Sync for Mapping {}
 
 impl Mapping {
     fn of(file: &File) -> io::Result<Mapping> {
-        let is_in_memory = fstatfs(file)?.f_type == libc::TMPFS_MAGIC;
+        let kind = fstatfs(file)?.f_type;
+        if COPYING_ON_WRITE.contains(&(kind as u32)) {
+            return Err(io::Error::other("its file system copies on write: mount a tmpfs there"));
+        }
+        let is_in_memory = kind == libc::TMPFS_MAGIC;
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address that the kernel chooses.
         let start =

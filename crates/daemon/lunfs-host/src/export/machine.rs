@@ -188,12 +188,12 @@ mod tests {
         let fixture = Fixture::new();
         let (log, after) = (fixture.serving(fixture.1), |s| Instant(0) + Duration::from_secs(s));
         while write(&log, 0, 1 << 20) {}
-        log.flushed(log.start_flush(), None);
+        log.flushed(log.start_flush(), None).expect("flushed");
         log.trim(after(10));
         assert!(write(&log, 4096, 1 << 20) && fixture.memory() > 128 << 20);
         log.trim(after(20));
         assert!(fixture.memory() < 5 << 20, "one segment has an entry");
-        log.flushed(log.start_flush(), None);
+        log.flushed(log.start_flush(), None).expect("flushed");
         log.trim(after(30));
         assert_eq!(fixture.memory(), 4096, "the header");
         assert!(write(&log, 1, 10) && write(&log, 2, 1 << 20));

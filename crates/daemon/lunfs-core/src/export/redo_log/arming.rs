@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Change, RedoLog};
 use crate::env::Instant;
-use crate::error::{Error, Kind, Result};
+use crate::error::Result;
 use crate::inode::redo::Redo;
 
 /// Memory that is unused for one to two of these is freed.
@@ -77,14 +77,7 @@ impl Redo for RedoLog {
     }
 
     fn discard_before(&self, sequence: u64) -> Result<()> {
-        let mut state = self.state.borrow_mut();
         assert!(sequence <= self.buffer.disarmed_at(), "R23: no change in flight relies on them");
-        let before = state.discarded_before;
-        state.discarded_before = before.max(sequence);
-        state.write_header().map_err(|error| {
-            state.discarded_before = before;
-            let path = self.location.path.display();
-            Error::new(Kind::Io, format!("cannot write the redo log {path}: {error}"))
-        })
+        self.state.borrow_mut().discard_before(&self.location, sequence)
     }
 }

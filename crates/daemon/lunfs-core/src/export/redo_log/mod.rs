@@ -26,6 +26,7 @@ use tokio::sync::Mutex;
 
 use super::machine::{Client, LogFile};
 use crate::env::{Bytes, Instant};
+use crate::error::{Error, Kind, Result};
 use crate::log_buffer::layout::EntryKind;
 use crate::log_buffer::{Entry, LogBuffer};
 
@@ -218,19 +219,19 @@ impl RedoLog {
     }
 
     /// Drops the entries that a successful flush covers. `change`: the change time that it has made
-    /// durable.
-    pub fn flushed(&self, Flush { upto }: Flush, change: Option<u64>) {
+    /// durable. After an error the entries stay.
+    pub fn flushed(&self, Flush { upto }: Flush, change: Option<u64>) -> Result<()> {
         let mut state = self.state.borrow_mut();
         assert!(upto <= self.buffer.ended_before(), "R24: a flush covers no change in flight");
         let change = change.unwrap_or(state.header.durable_ctime);
         let is_known = std::mem::replace(&mut state.header.durable_ctime, change) == change;
         if upto > state.first_valid() || !is_known {
-            state.discarded_before = state.discarded_before.max(upto);
-            state.write_header_or_warn(&self.location);
+            state.discard_before(&self.location, upto)?;
         }
         // R46: after the header. A guest thread now reuses their memory and overwrites their blocks
         // without an entry, and a replay after a crash must not see them.
         self.buffer.drop_before(upto);
+        Ok(())
     }
 
     /// Warns once that logging is unavailable.
@@ -245,6 +246,17 @@ impl State {
     /// The first entry that the next daemon would replay.
     fn first_valid(&self) -> u64 {
         self.buffer.unflushed().start.max(self.discarded_before)
+    }
+
+    /// Writes a header with which the entries before `sequence` are not replayed.
+    fn discard_before(&mut self, location: &LogLocation, sequence: u64) -> Result<()> {
+        let before = self.discarded_before;
+        self.discarded_before = before.max(sequence);
+        self.write_header().map_err(|error| {
+            self.discarded_before = before;
+            let path = location.path.display();
+            Error::new(Kind::Io, format!("cannot write the redo log {path}: {error}"))
+        })
     }
 
     /// Whether it is armed, or has entries that the next daemon would replay.

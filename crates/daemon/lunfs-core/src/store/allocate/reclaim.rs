@@ -204,6 +204,10 @@ impl Store {
         found.sort_unstable();
         let mut taken = 0;
         for (_, index) in found.iter().rev() {
+            // Another task may have acquired it since, and its guard would wait for a loan.
+            if self.alloc.borrow().held.contains_key(index) {
+                return Ok(true);
+            }
             match self.locks.acquire(self.group_lock(*index)).await {
                 Ok(_) => taken += 1,
                 Err(e) if e.kind == Kind::Stopped => return Err(e),

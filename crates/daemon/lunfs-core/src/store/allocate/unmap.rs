@@ -227,6 +227,10 @@ impl Store {
             if let Some(guard) = self.locks.try_acquire_shared(self.group_lock(index)).await? {
                 return Ok(Some(guard));
             }
+            if self.alloc.borrow().held.contains_key(&index) {
+                // Its guard would wait for lent blocks.
+                self.take_back_pools();
+            }
             drop(self.locks.acquire(self.group_lock(index)).await?);
             self.locks.try_acquire_shared(self.group_lock(index)).await
         };
