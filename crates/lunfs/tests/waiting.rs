@@ -59,6 +59,27 @@ fn next_daemon_resumes_requests_in_flight() {
     assert!(both[4096..] == bytes(8192)[4096..]);
 }
 
+/// Regression: it was logged as refused, whose cure is to stop the VM, and `status` left it out.
+#[test_needs(fuse)]
+fn a_guest_whose_replay_finds_no_space_is_shown_as_waiting() {
+    let fixture = Fixture::new("guest-replay-full");
+    let a = fixture.mount("a");
+    run_ok(&fixture, &["disk", "create", "a/vm.raw", "--size=64M"]);
+    let socket = export(&fixture, "a/vm.raw", &[]);
+    let mut guest = Guest::connect(&socket);
+    (0..64).for_each(|n| drop(guest.execute(WRITE, n * 2048, &bytes(64 << 10), 0).unwrap()));
+
+    let a = guest.restart_daemon(&fixture, a);
+    run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
+    exhaust_space(&a);
+    export(&fixture, "a/vm.raw", &[]);
+    guest.assert_refused(&socket);
+    assert!(listed(&fixture).contains(r#""waits_for_space":true"#));
+    fs::remove_file(a.point.join("full")).expect("there is space");
+    guest.reconnect(&socket);
+    assert!(guest.execute(READ, 63 * 2048, b"", 64 << 10).expect("a read") == bytes(64 << 10));
+}
+
 /// Regression: a write was acknowledged, the daemon died, and the next daemon completed a flush
 /// without it. The guest silently lost the write.
 #[test_needs(fuse)]

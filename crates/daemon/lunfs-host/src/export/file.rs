@@ -97,6 +97,12 @@ impl ExportedFile {
         })
     }
 
+    /// Shows in the log and in `status` that a guest waits for space.
+    pub fn note_no_space(&self, error: &Error) {
+        self.counts.note_no_space();
+        tracing::warn!(event = "export", "a guest waits for space: {error}");
+    }
+
     pub fn snapshot(&self) -> Option<&SnapshotStatus> {
         self.snapshot.as_ref()
     }

@@ -110,7 +110,7 @@ impl LogFile for Log {
         } {
             // Before Linux 5.14. No entry uses the range yet.
             Err(Errno::INVAL) => {
-                (at..at + len).step_by(PAGE).for_each(|page| self.publish(page, 0))
+                (at..at + len).step_by(PAGE).for_each(|page| self.publish(page, 0));
             }
             populated => populated?,
         }

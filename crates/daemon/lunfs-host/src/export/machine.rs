@@ -180,7 +180,7 @@ mod tests {
     /// Returns `false` if the log is full.
     fn write(log: &RedoLog, at: u64, len: usize) -> bool {
         let change = Change::Write { at, bytes: vec![1; len].into() };
-        log.begin(&change).unwrap().is_some_and(|entry| entry.publish())
+        log.begin(&change).unwrap().is_some_and(lunfs_core::LogEntry::publish)
     }
 
     #[test]

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Daemons before 0.6.0 cannot read segments. While a log may have entries, its clients are
-//! therefore *hidden*: they lead the refused ones. An older daemon then refuses them (R47), and keeps
-//! the log until another client connects. It would delete a log with another magic.
+//! therefore *hidden*: they lead the refused ones. An older daemon then refuses them (R47), and
+//! keeps the log until another client connects. It would delete a log with another magic.
 
 use lunfs_format::{Holder, Incarnation, SlotNo};
 

@@ -155,8 +155,7 @@ async fn execute_forwarded(file: &ExportedFile, op: Op) -> lunfs_core::Result<Ve
 fn failure<R: GuestRequest>(file: &ExportedFile, tag: usize, error: &Error) -> Reply<R> {
     match error.kind {
         Kind::NoSpace => {
-            file.counts.note_no_space();
-            tracing::warn!(event = "export", "a guest waits for space: {error}");
+            file.note_no_space(error);
             Reply::Done(tag, Err(Failure::NoSpace))
         }
         Kind::Stopped | Kind::Interrupted => Reply::Stopped,

@@ -71,6 +71,8 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
             Ok(served) => served,
             // The client reconnects repeatedly, and its refusal was logged already.
             Err(e) if e.kind == Kind::Stale => return,
+            // The replay of its redo log is repeated when it reconnects.
+            Err(e) if e.kind == Kind::NoSpace => return file.note_no_space(&e),
             Err(e) => {
                 let label = client.0.label();
                 return tracing::error!(event = "export", "{label}: a client was refused: {e}");

@@ -110,6 +110,9 @@ impl ServedFile {
             self.state.save().await;
         }
         while let Err(error) = session.handles.resume().await {
+            if error.kind == Kind::NoSpace {
+                self.file.counts.note_no_space();
+            }
             let is_first = self.file.guest.replace(Some(Admission::Waits)).is_none();
             if is_first && error.kind != Kind::Stopped {
                 tracing::error!(event = "export", "{}: a guest waits: {error}", self.file.name);
