@@ -141,7 +141,7 @@ fn a_stream_of_first_writes_survives_the_daemon_and_keeps_the_data_ahead_of_it()
     let mut rest = vec![0; 16 << 20];
     rest[(1 << 20) + 5..][..5].copy_from_slice(b"ahead");
     assert!(client.read(44 * MIB, 16 << 20) == Ok(rest));
-    assert_eq!(client.status(44 * MIB, 1 << 20), Ok(vec![(1 << 20, 0)]), "it was prepared");
+    assert_eq!(client.status(44 * MIB, 1 << 20), Ok(vec![(1 << 20, 3)]), "it is a hole");
     assert_eq!(client.status(56 * MIB, 8 << 20), Ok(vec![(8 << 20, 3)]));
 }
 

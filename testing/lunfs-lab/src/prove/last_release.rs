@@ -309,20 +309,22 @@ fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64
     }
     ensure!(replayed > 0, "the new version has never logged the replay of a redo log");
 
+    for (from, to) in [(new, old), (old, new)] {
+        end_under_guest(from, host)?;
+        host = serve(to)?;
+        workers::wait_for_steps(&mut vm, 20)
+            .with_context(|| format!("restarted on {}", to.name))?;
+    }
+
     kill_daemon::kill_and_clear(&new.world, &mut host)?;
     host = serve(old)?;
-    let has_refused = || Ok(fs::read_to_string(&host.log)?.contains("another writer has used"));
-    wait_until("the refusal", has_refused)?;
+    wait_until("the refusal", || {
+        // It fails if it has such a finding.
+        let status = old.world.lunfs(["status", "--json"]).arg(&host.point).output()?;
+        Ok(String::from_utf8_lossy(&status.stdout).contains("guest_refused"))
+    })?;
+    drop(vm);
     end_under_guest(old, host)?;
-    host = serve(new)?;
-    workers::wait_for_steps(&mut vm, 20).context("after its refusal by the old version")?;
-    end_under_guest(new, host)?;
-    host = serve(old)?;
-    workers::wait_for_steps(&mut vm, 20).context("back on the old version")?;
-
-    println!("{protocol}: the guest has read back {} writes", workers::stop(vm)?);
-    disk.unexport(&old.world)?;
-    old.world.unmount(host)?;
     Ok(replayed)
 }
 
