@@ -67,7 +67,7 @@ fn a_guest_whose_replay_finds_no_space_is_shown_as_waiting() {
     run_ok(&fixture, &["disk", "create", "a/vm.raw", "--size=64M"]);
     let socket = export(&fixture, "a/vm.raw", &[]);
     let mut guest = Guest::connect(&socket);
-    (0..64).for_each(|n| drop(guest.execute(WRITE, n * 2048, &bytes(64 << 10), 0).unwrap()));
+    (0..768).for_each(|n| drop(guest.execute(WRITE, n * 128, &bytes(64 << 10), 0).unwrap()));
 
     let a = guest.restart_daemon(&fixture, a);
     run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
@@ -77,7 +77,7 @@ fn a_guest_whose_replay_finds_no_space_is_shown_as_waiting() {
     assert!(listed(&fixture).contains(r#""waits_for_space":true"#));
     fs::remove_file(a.point.join("full")).expect("there is space");
     guest.reconnect(&socket);
-    assert!(guest.execute(READ, 63 * 2048, b"", 64 << 10).expect("a read") == bytes(64 << 10));
+    assert!(guest.execute(READ, 767 * 128, b"", 64 << 10).expect("a read") == bytes(64 << 10));
 }
 
 /// Regression: a write was acknowledged, the daemon died, and the next daemon completed a flush
