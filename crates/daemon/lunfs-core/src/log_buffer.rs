@@ -202,7 +202,10 @@ impl LogBuffer {
     }
 
     pub(crate) fn take_flush_request(&self) -> bool {
-        self.lock().segments.as_mut().is_some_and(|it| std::mem::take(&mut it.is_flush_due))
+        self.lock()
+            .segments
+            .as_mut()
+            .is_some_and(|segments| std::mem::take(&mut segments.is_flush_due))
     }
 
     /// Frees the memory that has not been used since the last call.

@@ -78,14 +78,15 @@ pub(crate) fn add_segment(segments: &mut Vec<Segment>, at: Option<u64>, len: u64
 
 /// Whether all offsets and lengths are multiples of `unit`.
 pub(crate) fn are_aligned(segments: &[Segment], unit: u64) -> bool {
-    segments.iter().all(|it| it.len.is_multiple_of(unit) && it.at.unwrap_or(0).is_multiple_of(unit))
+    let is_aligned = |bytes: u64| bytes.is_multiple_of(unit);
+    segments.iter().all(|segment| is_aligned(segment.len) && segment.at.is_none_or(is_aligned))
 }
 
 /// Whether all segments end within a LUN of `size` bytes. A write to a corrupt address beyond it
 /// would grow an image file; the copying path reports that address instead.
 pub(crate) fn are_inside(segments: &[Segment], size: u64) -> bool {
     let is_inside = |at: u64, len| at.checked_add(len).is_some_and(|end| end <= size);
-    segments.iter().all(|it| it.at.is_none_or(|at| is_inside(at, it.len)))
+    segments.iter().all(|segment| segment.at.is_none_or(|at| is_inside(at, segment.len)))
 }
 
 /// The way of a request to an export.
@@ -320,7 +321,7 @@ impl MapCache {
     /// The extents of a range that are not cached, all of one region.
     pub(crate) fn missing(&self, extents: Range<u64>) -> Vec<u64> {
         let unknown =
-            |region: &mut Region| extents.clone().filter(|it| !region.knows(*it)).collect();
+            |region: &mut Region| extents.clone().filter(|index| !region.knows(*index)).collect();
         self.regions.with(extents.start / REGION, unknown).unwrap_or_else(|| extents.collect())
     }
 
@@ -330,7 +331,8 @@ impl MapCache {
         let (state, Some(first)) = (self.lock(), extents.first()) else { return };
         self.regions.put(budget, first.index / REGION, |old| {
             let mut region = old.unwrap_or_default();
-            let current = extents.into_iter().filter(|it| !state.changes.contains_key(&it.index));
+            let current =
+                extents.into_iter().filter(|extent| !state.changes.contains_key(&extent.index));
             current.for_each(|extent| region.insert(extent));
             let bytes = region.bytes();
             (region, bytes)
@@ -413,5 +415,22 @@ impl MapCache {
         let mut state = self.lock();
         state.clean_until = None;
         self.regions.with(index / REGION, |region| region.forget(index));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Only a thread can complete a write between the core's look at the file and its mark.
+    #[test]
+    fn a_cache_with_a_queued_change_does_not_become_clean() {
+        let (cache, now, until) = (MapCache::default(), Instant(1), Instant(2));
+        cache.lock().changes.insert(7, ExtentChange::default());
+        cache.set_clean(until);
+        assert!(!cache.is_clean(now));
+        assert!(cache.take_change(7).is_some());
+        cache.set_clean(until);
+        assert!(cache.is_clean(now));
     }
 }

@@ -104,10 +104,10 @@ mod tests {
 
     /// An entry whose valid blocks are `mask`, with a run for each range of them.
     fn entry(mask: u64) -> MapEntry {
-        let run = |it: Range<u64>| MapRun {
-            first: it.start,
-            len: it.end - it.start,
-            start: BlockNo(100 * (it.start + 1)),
+        let run = |blocks: Range<u64>| MapRun {
+            first: blocks.start,
+            len: blocks.end - blocks.start,
+            start: BlockNo(100 * (blocks.start + 1)),
         };
         MapEntry { runs: ranges_of(mask).map(run).collect(), mask, zeroes: 0 }
     }

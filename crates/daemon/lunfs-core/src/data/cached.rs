@@ -147,7 +147,8 @@ impl DataPath {
         let Load { cache, state, inode } = load;
         let all = region * REGION..inode.size.div_ceil(EXTENT).min((region + 1) * REGION);
         let missing = cache.missing(all.clone());
-        let wanted = Vec::from_iter(all.filter(|it| used.contains(it) || missing.contains(it)));
+        let is_wanted = |index: &u64| used.contains(index) || missing.contains(index);
+        let wanted = Vec::from_iter(all.filter(is_wanted));
         let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(()) };
         let mut logged = self.logged_entries(load, *first..last + 1).await?;
         let (chain, mut found) = (self.chains.chain(state.id).await?, Vec::new());

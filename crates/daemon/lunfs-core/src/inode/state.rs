@@ -143,7 +143,10 @@ impl InodeState {
     /// The blocks of an extent whose space no transaction has allocated yet.
     pub fn reserved_mask(&self, index: u64) -> u64 {
         let pending = self.pending.borrow();
-        pending.as_ref().and_then(|p| p.extents.get(&index)).map_or(0, |it| it.reserved_mask)
+        pending
+            .as_ref()
+            .and_then(|p| p.extents.get(&index))
+            .map_or(0, |extent| extent.reserved_mask)
     }
 
     /// Whether a write-back would free runs or give up reservations.

@@ -293,7 +293,7 @@ impl Inodes {
             waits
         };
         let postponed =
-            Vec::from_iter(self.states.borrow().values().filter(postpones).map(|it| it.id));
+            Vec::from_iter(self.states.borrow().values().filter(postpones).map(|state| state.id));
         if !postponed.is_empty() {
             self.wake_write_back();
         }
@@ -303,7 +303,8 @@ impl Inodes {
     /// Writes back all other dirty files, continuing after errors. Returns the first error.
     async fn write_back_dirty(&self, except: &[FileId]) -> Result<()> {
         let is_due = |state: &&Rc<InodeState>| state.is_dirty() && !except.contains(&state.id);
-        let dirty = Vec::from_iter(self.states.borrow().values().filter(is_due).map(|it| it.id));
+        let dirty =
+            Vec::from_iter(self.states.borrow().values().filter(is_due).map(|state| state.id));
         let mut first = Ok(());
         for id in dirty {
             match self.write_back_unless_deleted(id).await {

@@ -86,7 +86,9 @@ impl Segments {
 
     /// Continues at the start of the first free segment. Returns whether there is one.
     fn open_segment(&mut self, durable: u64) -> bool {
-        let Some(first) = self.all.iter().position(|it| it.is_free(durable)) else { return false };
+        let Some(first) = self.all.iter().position(|segment| segment.is_free(durable)) else {
+            return false;
+        };
         self.current = first;
         (self.all[first].descriptors, self.all[first].used) = (0, 0);
         self.is_flush_due |= 2 * first >= self.all.len();

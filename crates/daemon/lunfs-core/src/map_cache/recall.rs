@@ -65,7 +65,7 @@ impl MapCaches {
 
     /// Drops the maps of all caches but one.
     pub fn clear_others(&self, kept: &Arc<MapCache>) {
-        self.all().iter().filter(|cache| !Arc::ptr_eq(cache, kept)).for_each(|it| it.clear());
+        self.all().iter().filter(|cache| !Arc::ptr_eq(cache, kept)).for_each(|cache| cache.clear());
     }
 
     /// Drops an extent.

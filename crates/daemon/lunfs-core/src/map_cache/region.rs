@@ -163,8 +163,8 @@ impl Region {
     /// Adds blocks that have no data yet.
     pub fn add_space(&mut self, index: u64, run: MapRun) {
         let positions = self.positions(index);
-        let before =
-            self.runs[positions.clone()].partition_point(|it| u64::from(it.first) < run.first);
+        let before = self.runs[positions.clone()]
+            .partition_point(|known| u64::from(known.first) < run.first);
         self.runs.insert(positions.start + before, Run::of(index, Role::Spare, run));
     }
 
@@ -197,7 +197,7 @@ mod tests {
     fn located(region: &Region, is_write: bool) -> Vec<(Option<u64>, u64)> {
         let (part, mut segments) = (ExtentRange { index: 70, from: 0, to: 8 * BLOCK_SIZE }, vec![]);
         assert!(region.locate(&part, is_write, &mut segments));
-        let in_blocks = |it: Segment| (it.at.map(|at| at / BLOCK_SIZE), it.len / BLOCK_SIZE);
+        let in_blocks = |Segment { at, len }| (at.map(|at| at / BLOCK_SIZE), len / BLOCK_SIZE);
         segments.into_iter().map(in_blocks).collect()
     }
 

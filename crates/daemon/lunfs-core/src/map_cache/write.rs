@@ -82,7 +82,10 @@ impl MapCache {
         if !are_aligned(&segments, state.unit) {
             return Route::Core;
         }
-        assert!(segments.iter().all(|it| it.at.is_some()), "each block of a write is allocated");
+        assert!(
+            segments.iter().all(|segment| segment.at.is_some()),
+            "each block of a write is allocated"
+        );
         (state.last_write, state.is_logging) = (now, logged.is_some());
         let (access, until) = (FileIo { range, is_write: true }, state.writes_until);
         state.in_flight.push(access.clone());
@@ -133,7 +136,7 @@ impl MapCache {
 
     fn own_blocks(&self, index: u64) -> Result<OwnBlocks, Obstacle> {
         self.regions
-            .with(index / REGION, |it| it.own_blocks(index))
+            .with(index / REGION, |region| region.own_blocks(index))
             .flatten()
             .ok_or(Obstacle::Unknown)
     }
@@ -152,7 +155,10 @@ impl MapCache {
         if part.touched_blocks() & !self.own_blocks(index)?.allocated == 0 {
             return Ok(());
         }
-        let top = self.regions.with(index / REGION, |it| it.top(index)).ok_or(Obstacle::Unknown)?;
+        let top = self
+            .regions
+            .with(index / REGION, |region| region.top(index))
+            .ok_or(Obstacle::Unknown)?;
         let missing = match layout.place(index, &top, &block_range(part.from, part.to)) {
             Placement::Add(missing) => missing,
             Placement::Replace(64) if top.runs.is_empty() => u64::MAX,

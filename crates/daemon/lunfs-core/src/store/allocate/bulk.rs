@@ -51,7 +51,7 @@ impl Allocator {
     fn spare_groups(&self, group_blocks: u32) -> Vec<u64> {
         // A group's first two blocks are its lock and its header.
         let is_empty =
-            |index| self.summary.get(index).is_some_and(|it| it.free + 2 >= group_blocks);
+            |index| self.summary.get(index).is_some_and(|group| group.free + 2 >= group_blocks);
         let others = self.held.keys().copied().filter(|index| self.current != Some(*index));
         others.filter(|index| is_empty(*index)).skip(SPARE_KEPT).collect()
     }
