@@ -16,6 +16,7 @@
 //! - R34: a read finds an older write in place of one that anything else has flushed. It is
 //!   reported as R23, from which it cannot be told.
 //! - R43: a flush bypasses the core while a client has yet to learn of a failed one.
+//! - R46: the data of a write changes while it lies in the redo log.
 
 mod aims;
 mod connection;
@@ -88,13 +89,14 @@ impl GuestOptions {
                 8..14 => Some(Aim::LateWriter),
                 14..20 => Some(Aim::WriteBeyondEnd),
                 20..32 => Some(Aim::FlushBesideRecord),
+                32..42 => Some(Aim::TrimBesideWrite),
                 _ => None,
             },
         };
         let (rivals, neighbours) = match drawn.aim {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
             Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
-            Some(Aim::WriteBeyondEnd) => (0, None),
+            Some(Aim::WriteBeyondEnd | Aim::TrimBesideWrite) => (0, None),
             Some(Aim::FlushBesideRecord) => {
                 let (think, deaths) = (MILLISECOND / 2, drawn.deaths / 10);
                 return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };

@@ -7,6 +7,7 @@ use lunfs_core::Volume;
 use super::Vm;
 use super::contents::DISK_SIZE;
 use super::daemon::Export;
+use crate::executor::Owner;
 use crate::lun::faults::SECOND;
 use crate::world::Death;
 
@@ -25,6 +26,8 @@ pub enum Aim {
     WriteBeyondEnd,
     /// A daemon dies after a flush of a guest's thread, while a record is in flight.
     FlushBesideRecord,
+    /// A guest trims an extent while it writes there and flushes, and then dies with its daemon.
+    TrimBesideWrite,
 }
 
 impl Export {
@@ -55,27 +58,34 @@ impl Export {
             && self.rng.percent(30)
         {
             self.disk.idle_at.set(None);
-            let world = Rc::clone(&self.world);
-            self.world
-                .executor
-                .at(world.executor.now(), move || world.kill(daemon, Death::Crashed));
+            self.crash(daemon);
         }
     }
 
     /// Follows a flush that has bypassed the core. Without the guest, no redo log helps the next
     /// one. Otherwise the daemon's parent counts a failed flush, of which the guest must learn.
     pub(super) async fn maybe_die_after_flush(&self, vm: &Vm) {
-        let (world, daemon) = (Rc::clone(&self.world), self.owner);
+        let (world, daemon) = (&self.world, self.owner);
         if self.aims_at(Aim::FlushBesideRecord) && world.checkers.has_volatile_record(daemon) {
             match self.rng.percent(70) {
                 true => world.guests.kill(&self.disk, vm),
                 false => world.guests.count_failed_flush(self.process.boot),
             }
-            self.world
-                .executor
-                .at(world.executor.now(), move || world.kill(daemon, Death::Crashed));
+            self.crash(daemon);
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Kills this daemon and its guest, so that the next guest finds only what is durable.
+    pub(super) async fn die_with_guest(&self, vm: &Vm) {
+        self.world.guests.kill(&self.disk, vm);
+        self.crash(self.owner);
+        std::future::pending::<()>().await;
+    }
+
+    fn crash(&self, daemon: Owner) {
+        let world = Rc::clone(&self.world);
+        self.world.executor.at(world.executor.now(), move || world.kill(daemon, Death::Crashed));
     }
 
     /// The guest that an early rival has written beside. Any further writer would refuse it, so

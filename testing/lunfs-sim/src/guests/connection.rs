@@ -3,13 +3,15 @@
 
 use std::cell::Cell;
 use std::ops::Range;
+use std::sync::Arc;
 
-use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::FutureExt as _;
+use futures_util::future::{OptionFuture, join, join_all, join4};
 use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{CachedIo, DirectPermit, Kind, Result};
+use lunfs_core::{CachedIo, DirectPermit, FileIo, Kind, MapCache, Result};
 
 use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
@@ -29,6 +31,8 @@ pub(super) struct Connection<'a> {
     left: Cell<u64>,
     /// The waiting guests that it was admitted beside.
     beside: Vec<Client>,
+    /// That of a process that reads the file on the mount, with `O_DIRECT`.
+    mount_cache: Arc<MapCache>,
 }
 
 impl<'a> Connection<'a> {
@@ -40,7 +44,7 @@ impl<'a> Connection<'a> {
         let others = export.disk.others(vm).into_iter();
         let beside =
             others.filter(|other| export.is_beside(vm, other)).map(|other| other.client).collect();
-        Connection { export, file, log, vm, lun, left, beside }
+        Connection { export, file, log, vm, lun, left, beside, mount_cache: Arc::default() }
     }
 
     /// Returns when the guest disconnects, or the daemon is about to unmount.
@@ -74,6 +78,9 @@ impl<'a> Connection<'a> {
         if self.export.aims_at(Aim::WriteBeyondEnd) && rng.percent(3) {
             return self.write_beyond_end().await;
         }
+        if self.export.aims_at(Aim::TrimBesideWrite) && rng.percent(30) {
+            return self.trim_beside_write().await;
+        }
         if rng.percent(2) && self.file.is_disk {
             return self.toggle_snapshot().await;
         }
@@ -88,7 +95,8 @@ impl<'a> Connection<'a> {
         let Some(_busy) = self.export.occupy(&range) else { return };
         match kind {
             0..7 => self.change(&range, ZEROES).await,
-            7..25 => self.read(range.clone()).await,
+            7..20 => self.read(range.clone()).await,
+            20..28 => self.read_on_mount(range.clone()).await,
             _ => self.change(&range, self.export.world.model.tick()).await,
         }
     }
@@ -98,6 +106,43 @@ impl<'a> Connection<'a> {
         for at in (8..40).step_by(2).map(|block| EXTENT + block * 4096) {
             let Some(_busy) = self.export.occupy(&(at..at + 4096)) else { return };
             self.change(&(at..at + 4096), self.export.world.model.tick()).await;
+        }
+    }
+
+    /// Writes the last block of an extent, trims the others and flushes, all at about one time.
+    async fn trim_beside_write(&self) {
+        let (Export { world, rng, .. }, extent) = (self.export, 2 * EXTENT..3 * EXTENT);
+        let Some(_busy) = self.export.occupy(&extent) else { return };
+        let block =
+            |from_end: u64| extent.end - from_end * 4096..extent.end - (from_end - 1) * 4096;
+        let write = async |from_end| self.change(&block(from_end), world.model.tick()).await;
+        if rng.percent(50) {
+            self.change(&extent, ZEROES).await;
+        }
+        if rng.percent(70) {
+            write(1).await;
+        }
+        write(2).await;
+        if rng.percent(70) {
+            self.flush().await;
+        }
+        let spread = *rng.pick(&[MILLISECOND / 10, MILLISECOND, 10 * MILLISECOND]);
+        let pause = || world.executor.sleep(rng.below(spread));
+        let others = extent.start..block(1).start;
+        let permit = || pause().map(|()| self.has_thread().then(|| self.file.permit_flushes()));
+        join4(
+            pause().then(|()| write(1)),
+            pause().then(|()| self.change(&others, ZEROES)),
+            join_all((0..8).map(|_| permit())),
+            OptionFuture::from(rng.percent(30).then(|| pause().then(|()| self.flush()))),
+        )
+        .await;
+        let is_direct = self.file.cache.is_clean(world.clock(self.vm.host).now());
+        if is_direct || rng.percent(50) {
+            self.flush().await;
+        }
+        if is_direct || rng.percent(10) {
+            self.export.die_with_guest(self.vm).await;
         }
     }
 
@@ -145,13 +190,13 @@ impl<'a> Connection<'a> {
         let (Export { world, rng, .. }, file) = (self.export, self.file);
         let permit = self.permit(range, true).await?;
         let lun = (permit.is_some() || !self.qualifies(range)).then_some(&self.lun);
-        if let Some(permit) = permit {
+        if let Some(mut permit) = permit {
             let is_logged = matches!(&permit, DirectPermit::Cached(write) if write.needs_entry());
             let is_due = is_logged && file.cache.begin_replenishing();
             let writing = async {
                 // A thread may be slow to submit it, and its blocks must stay until then.
                 if rng.percent(10) {
-                    world.executor.sleep(rng.below(20 * MILLISECOND)).await;
+                    self.delay(&mut permit, &data).await;
                 }
                 file.volume.data.write_direct(&self.lun, permit, data).await
             };
@@ -169,6 +214,25 @@ impl<'a> Connection<'a> {
         file.write(lun, range.start, data).await?;
         world.count(|stats| stats.guest_writes_on_core += 1);
         Ok(())
+    }
+
+    /// Holds up a write. The data of a logged one may already lie in the log, as a file export
+    /// receives it there.
+    async fn delay(&self, permit: &mut DirectPermit, data: &[u8]) {
+        let Export { world, rng, .. } = self.export;
+        let pause = world.executor.sleep(rng.below(20 * MILLISECOND));
+        let DirectPermit::Cached(write) = permit else { return pause.await };
+        let Some(mut space) = write.reserve().filter(|_| rng.percent(50)) else {
+            return pause.await;
+        };
+        let (log, place) = space.location();
+        log.fill(place.start, data);
+        pause.await;
+        if !log.read(place.end).expect("it is in memory").ends_with(data) {
+            self.export.report(46, self.vm, "finds other data in its space of the redo log");
+        }
+        // Without an entry, the write tries again for one, and then goes through the core.
+        write.begin_entry(&mut space);
     }
 
     /// Whether a guest thread tries direct I/O.
@@ -189,21 +253,45 @@ impl<'a> Connection<'a> {
     }
 
     async fn read(&self, range: Range<u64>) {
+        let direct = async {
+            match self.permit(&range, false).await? {
+                Some(DirectPermit::Cached(permit)) => self.read_cached(permit).await,
+                Some(permit) => self.file.volume.data.read_direct(&self.lun, permit).await,
+                None => self.file.read_direct(&self.lun, range.clone()).await,
+            }
+        };
+        self.check_read(&range, direct).await;
+    }
+
+    /// Another reader of this host must see what the guest sees.
+    async fn read_on_mount(&self, range: Range<u64>) {
+        let (clock, cache) = (self.export.world.clock(self.vm.host), &self.mount_cache);
+        let direct = async {
+            if let Some(permit) = cache.begin(range.clone(), false, clock.now()) {
+                return self.read_cached(permit).await;
+            }
+            let miss = FileIo { range: range.clone(), is_write: false };
+            self.file.volume.data.load_cache(self.file.id, cache, miss).await.map(|()| None)
+        };
+        self.check_read(&range, direct).await;
+    }
+
+    /// Checks what `direct` reads, or the core if that gives nothing.
+    async fn check_read(
+        &self,
+        range: &Range<u64>,
+        direct: impl Future<Output = Result<Option<Vec<Vec<u8>>>>>,
+    ) {
         let (Export { world, owner, disk, .. }, data) = (self.export, &self.file.volume.data);
         let reading = async {
-            let pieces = match self.permit(&range, false).await? {
-                Some(DirectPermit::Cached(permit)) => self.read_cached(permit).await?,
-                Some(permit) => data.read_direct(&self.lun, permit).await?,
-                None => self.file.read_direct(&self.lun, range.clone()).await?,
-            };
-            match pieces {
+            match direct.await? {
                 Some(pieces) => Ok(pieces.concat()),
                 None => data.read(disk.id, range.start, (range.end - range.start) as usize).await,
             }
         };
         let by = Read { guest: self.vm.guest, begun: world.model.tick() };
         let Some(read) = self.export.attempt("a guest's read", reading).await else { return };
-        if let Err(what) = disk.contents.check(by, &range, &read) {
+        if let Err(what) = disk.contents.check(by, range, &read) {
             world.findings.add(*owner, what);
         }
     }
