@@ -18,6 +18,8 @@ use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 
+use crate::sys::allocator;
+
 /// The same in all versions from 0.6.0 on.
 pub const LAYOUT: LogLayout = LogLayout { segments: 32, data_len: 4 << 20 };
 const MAPPED_LEN: usize = LAYOUT.file_len() as usize;
@@ -135,6 +137,8 @@ impl LogFile for Log {
     }
 
     fn free(&self, at: u64, len: u64) -> io::Result<()> {
+        // The writes that filled this part have ended, and so have their pending extents.
+        allocator::return_free_memory();
         Ok(fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, at, len)?)
     }
 
