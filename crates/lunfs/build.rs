@@ -1,5 +1,5 @@
 //! Passes the commit of a release build to the compiler as `LUNFS_COMMIT`. A debug build, or one
-//! without git, can set that variable.
+//! without git, can set that variable. Also links a debug build so that it starts sooner.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,6 +10,10 @@ fn main() {
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let commit = std::env::var("LUNFS_COMMIT").ok().or_else(|| is_release.then(commit)?);
     println!("cargo::rustc-env=LUNFS_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
+    if !is_release {
+        // Its 190,000 relocations would take a third of each short command in the tests.
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
 }
 
 fn commit() -> Option<String> {

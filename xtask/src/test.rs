@@ -77,8 +77,7 @@ const DEEP_PARTS: &[Part] = &[
     Part { name: "all tests", planned: 900, run: || Tier::All.run() },
 ];
 
-/// Runs only by its name: `--deep` has these tests, but for the model's, in one queue with the fast
-/// ones.
+/// Runs only by its name: `--deep` has most of these tests, in one queue with the fast ones.
 const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
 
 /// Runs only by its name or with `lint`: it compiles all crates once more, to find broken links.
@@ -91,8 +90,6 @@ const BUILD_LAB: Part =
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
-    Slice { scenario: "torture", rounds: None, planned: 60 },
-    Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
     Slice { scenario: "reports", rounds: None, planned: 30 },
@@ -107,6 +104,7 @@ const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), plan
 
 /// Too long for `--deep`, with the build of their tools. They run in a soak.
 const LONG_SLICES: &[Slice] = &[
+    Slice { scenario: "torture", rounds: None, planned: 60 },
     Slice { scenario: "posix", rounds: None, planned: 40 },
     Slice { scenario: "fsx", rounds: None, planned: 30 },
     Slice { scenario: "lifecycle", rounds: Some(300), planned: 180 },

@@ -14,8 +14,8 @@ pub fn sample_or<T>(sample: T, all: T) -> T {
 }
 
 /// The steps at which a test interrupts an operation: every one from 0 in the exhaustive form, and
-/// otherwise every third. Tests of one operation differ in `phase`, and so share out its steps.
+/// otherwise every fifth. Tests of one operation differ in `phase`, and so share out its steps.
 pub fn steps(phase: usize) -> impl Iterator<Item = usize> {
-    let stride = sample_or(3, 1);
+    let stride = sample_or(5, 1);
     (phase % stride..).step_by(stride)
 }

@@ -21,8 +21,8 @@ const TOOLS: [&str; 9] = [
     "lunfs-testkit",
     "xtask",
 ];
-/// CI only lints it: its tests are samples of the searches that the soak runs.
-const MODEL: &str = "lunfs-model";
+/// CI only lints them: their tests are samples of the searches that the soak runs.
+const SEARCHES: [&str; 2] = ["lunfs-model", "lunfs-sim"];
 const SLOWEST_SHOWN: usize = 10;
 
 /// A set of tests.
@@ -32,9 +32,9 @@ pub enum Tier {
     Fast,
     /// All others.
     Slow,
-    /// Both from one queue, without the model, as in CI.
+    /// Both from one queue, as in CI: without the searches, and some long tests.
     All,
-    /// The tests that have a longer form, in that form.
+    /// Those long tests, and the ones that have a longer form, in that form.
     Exhaustive,
 }
 
@@ -58,7 +58,7 @@ impl Tier {
     fn packages(self) -> Vec<String> {
         let excluded: &[&str] = match self {
             Tier::Slow => &[],
-            Tier::All => &[MODEL],
+            Tier::All => &SEARCHES,
             Tier::Fast | Tier::Exhaustive => &TOOLS,
         };
         let excluded = excluded.iter().map(|package| format!("--exclude={package}"));
@@ -86,7 +86,8 @@ impl Tier {
 /// Builds the tests of `packages`, and runs those that match a filter, which may be none.
 pub fn run_matching(packages: &[String], filter: &str) -> Result<String> {
     let profile = Tier::All.profile();
-    run(command(profile, packages)?.args(["--no-tests=pass", "--filterset", filter]), profile)
+    let selection = ["--no-tests=pass", "--ignore-default-filter", "--filterset", filter];
+    run(command(profile, packages)?.args(selection), profile)
 }
 
 /// The complement of [`Tier::Fast`].
