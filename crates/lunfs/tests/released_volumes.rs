@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _}
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lunfs_harness::{Fixture, is_exhaustive, json, run_ok, stderr_of};
+use lunfs_harness::{Fixture, json, run_ok, stderr_of};
 use lunfs_needs::test_needs;
 use rustix::fs::{OFlags, SeekFrom, getxattr, listxattr, readlinkat, seek};
 use rustix::io::Errno;
@@ -229,9 +229,7 @@ fn compare(fixture: &Fixture, volume: &Path) {
     assert_eq!(json(fixture, &["upgrade", "a"])["changed"], needs_upgrade);
     fixture.unmount(a);
     let mut a = fixture.mount("a");
-    if needs_upgrade || is_exhaustive() {
-        assert_contents(fixture, volume, &a.point);
-    }
+    assert_contents(fixture, volume, &a.point);
     fs::write(a.point.join("new"), "a later version writes, too").expect("a file");
     run_ok(fixture, &["unmount", "a"]);
     a.wait_for_exit();
