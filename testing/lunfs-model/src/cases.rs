@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use crate::explore::{Finding, Goals, Report, goals, safety};
+use crate::file_move::{self, FileMove};
 use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
@@ -46,6 +47,8 @@ pub enum Protocol {
     Guarded(Guarded),
     /// The move of the records of HA.
     Rehoming(Rehoming),
+    /// The move of a plain file.
+    FileMove(FileMove),
     /// The return of a fenced host.
     Rejoin(Rejoin),
     /// The move of a disk.
@@ -88,6 +91,7 @@ impl Case {
             Protocol::Tokens(model) => safety_and_goals(model),
             Protocol::Rejoin(model) => safety_and_goals(model),
             Protocol::Rehoming(model) => safety_and_goals(model),
+            Protocol::FileMove(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::Lending(model) => safety_and_goals(model),
@@ -168,6 +172,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(intents::cases());
     cases.extend(guard::cases());
     cases.extend(rehoming::cases());
+    cases.extend(file_move::cases());
     cases.extend(relocation::cases());
     cases.extend(tokens::cases());
     cases.extend(redo::cases());

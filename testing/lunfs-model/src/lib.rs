@@ -11,6 +11,7 @@
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
+//! | `file_move` | the move of a plain file within a pool |
 //! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `rejoin` | a fenced host that mounts again by itself, and orders that keep it out |
@@ -24,6 +25,7 @@
 pub mod aborts;
 pub mod cases;
 pub mod explore;
+pub mod file_move;
 pub mod guard;
 pub mod hosts;
 pub mod image;

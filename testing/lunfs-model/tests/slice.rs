@@ -88,3 +88,8 @@ fn tokens_order_the_writers_of_a_disk_and_each_of_their_rules_is_necessary() {
 fn a_fenced_host_rejoins_safely_and_each_of_its_rules_is_necessary() {
     explore(|case| matches!(case.protocol, Protocol::Rejoin(_)));
 }
+
+#[test]
+fn a_plain_file_moves_with_all_its_writes_and_each_safeguard_is_necessary() {
+    explore(|case| matches!(case.protocol, Protocol::FileMove(_)));
+}

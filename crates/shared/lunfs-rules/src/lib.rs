@@ -6,6 +6,7 @@
 //! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
+//! | [`file_move`] | the steps that move a plain file within a pool |
 //! | [`ha`] | named locks, their guard, and placement (R30) |
 //! | [`rejoin`] | whether and when a fenced host mounts again by itself |
 //! | `stored` | in which directory each type of record is kept |
@@ -13,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 pub mod disk_state;
+pub mod file_move;
 pub mod ha;
 pub mod image_locks;
 mod instant;

@@ -38,8 +38,8 @@ pub enum VolumeOp {
     Unlink(Path),
     /// `Directories::rmdir`.
     Rmdir(Path),
-    /// `Directories::rename`, and so `Directories::rename_files` and
-    /// `Directories::rename_uncached`.
+    /// `Directories::rename`, and so `Directories::rename_files`,
+    /// `Directories::rename_uncached` and `Directories::rename_original`.
     Rename {
         /// From.
         from: Path,
