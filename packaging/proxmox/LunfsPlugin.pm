@@ -294,6 +294,8 @@ my sub inspect {
     my %failures = map { $_ => 0 } @paths;
     for (1 .. $HOPS_MAX) {
         my $path = $tree->{is_pool} ? first { exists_or_die($_) } @forms : $paths[0];
+        # The original of a moved medium may outlast the volume, while a VM reads it.
+        return if $path && $path =~ /\.lunfs-left\z/ && !locate("$tree->{name}/$entry", 1);
         my @description = $path ? eval { $describe->($path) } : ();
         return @description if defined($description[0]);
         # A move may have caused a single failure, or one under another name.

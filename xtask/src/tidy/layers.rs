@@ -62,6 +62,7 @@ const HOST: Layers = &[
 
 const CLIENT: Layers = &[
     &["control", "failure"],
+    &["fstab"],
     &["runtime", "wait", "long_waits"],
     &["location", "volume", "force"],
     &["disk", "records"],
@@ -113,6 +114,7 @@ const CLI: Layers =
 const BACKUP: Layers = &[
     &["daemons", "env_file", "manifest"],
     &["variables", "source", "monitor"],
+    &["spellings"],
     &["chunks", "settings", "catalogue", "placement"],
     &["pin", "damage"],
     &["watch"],

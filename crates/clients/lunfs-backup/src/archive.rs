@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
@@ -23,7 +23,10 @@ use lunfs_client::failure::{failure_of, is_refused_by};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::id_of;
 use lunfs_mover::scrub::is_damage;
-use lunfs_mover::{instant, overlay, pipeline};
+use lunfs_mover::{instant, pipeline};
+use lunfs_pool::backing::{self, Change};
+use lunfs_pool::disks::list;
+use lunfs_pool::resolve::{self, Target};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -39,43 +42,28 @@ use crate::create::{self, SNAPSHOTS};
 use crate::manifest::Layout;
 use crate::pin::Pins;
 use crate::settings::Settings;
-use crate::source::{if_disk, is_absent, on_volume, shares_volume};
+use crate::source::{is_absent, shares_volume};
 use crate::{damage, variables, watch};
 
-/// The files below a path. Hidden names and links are left out.
-fn files(path: &Path, all: &mut Vec<PathBuf>) -> Result<()> {
-    let entries =
-        std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))?;
-    let mut entries = entries.collect::<std::io::Result<Vec<_>>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
-    entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-    for entry in entries {
-        match entry.file_type()? {
-            kind if kind.is_dir() => files(&entry.path(), all)?,
-            kind => all.extend(kind.is_file().then(|| entry.path())),
-        }
-    }
-    Ok(())
-}
-
+/// The disks of the arguments. Fails unless all can be listed.
 fn disks(options: &Archive) -> Result<Vec<Disk>> {
     let mut disks = Vec::new();
-    let mut paths = Vec::new();
     for path in &options.paths {
-        paths.extend(lunfs_pool::series::on_members(path)?);
-    }
-    for path in &paths {
-        if path.is_dir() {
-            Disk::named(&path.join("any"))?;
-            let mut all = Vec::new();
-            files(path, &mut all)?;
-            for file in &all {
-                // One that may be a disk stays, so that its error is reported with the others.
-                let may_be_disk = |file: &Disk| !matches!(if_disk(file.history()), Ok(None));
-                disks.extend(on_volume(file)?.filter(may_be_disk));
+        match resolve::target(path)? {
+            Target::File(file) => {
+                disks.push(Disk::find(&file).and_then(|disk| disk.history().map(|_| disk))?);
             }
-        } else {
-            disks.push(Disk::find(path).and_then(|disk| disk.history().map(|_| disk))?);
+            Target::Directory(dir) => {
+                let (names, is_complete) = list::to_back_up(&dir)?;
+                ensure!(
+                    is_complete,
+                    "not all disks of {} can be listed; nothing was done",
+                    path.display()
+                );
+                for name in names {
+                    disks.push(Disk::named(&resolve::entry(&name)?)?);
+                }
+            }
         }
     }
     Ok(disks)
@@ -121,10 +109,7 @@ fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
             features.iter().any(|feature| feature == "subextents"),
             "run `lunfs upgrade` first"
         );
-        let named = lunfs_pool::named(decode(&disk.shown()).as_ref())?;
-        let twins = named.map(|named| named.pool.twins(&named.root, &named.name));
-        let twins = twins.transpose()?.unwrap_or_default();
-        return match overlay::ensure_no_overlay(disk, &twins) {
+        return match backing::ensure_unneeded(disk, Change::Removal) {
             Err(why) if failure_of(&why).kind == ErrorKind::Busy => {
                 Ok(Some("it is a backing file"))
             }

@@ -2,16 +2,18 @@
 //! (docs/format.md#backups).
 //!
 //! Volumes and domains that share a repository may use one name. The backups of a name from one of
-//! them are a *series*.
+//! them are a *series*. All spellings of a file in a pool count as one name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
 use lunfs_api::ErrorKind;
 use lunfs_cli::backup::output::Named;
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
 use lunfs_mover::plan::digest;
+use lunfs_pool::series::{Identity, Known};
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::Id;
@@ -21,6 +23,7 @@ use lunfs_terminal::out::errln;
 
 use crate::manifest::Contents;
 use crate::source;
+use crate::spellings::{self, Fingerprint, JOINS, Joined, POOL};
 
 /// The host of all backups, whichever machine has made them.
 const HOST: &str = "lunfs";
@@ -48,8 +51,10 @@ pub struct Backup {
     pub id: Id,
     /// Its name.
     pub name: String,
-    /// Its series. 0.4.0 records none.
+    /// Its series, or the one that stands for those which that has joined. 0.4.0 records none.
     pub series: Option<String>,
+    /// The file that its name is in a pool.
+    identity: Option<Identity>,
     /// Its time.
     pub time: Timestamp,
     /// Orders a series, whatever the clocks have said.
@@ -64,10 +69,22 @@ pub fn series_of(name: &str, owner: &str) -> String {
     digest(&format!("{owner}/{name}"))[..16].into()
 }
 
+/// Where a new backup belongs.
+#[derive(Clone, Copy)]
+pub struct Place<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// The identity of its domain, its pool or its volume.
+    pub owner: &'a str,
+    /// The result of [`Catalogue::continued`].
+    pub series: &'a str,
+}
+
 /// The tags that give a backup its place among those of its name.
 pub fn place(snapshot: &Snapshot) -> impl Iterator<Item = String> {
-    let is_wanted =
-        |tag: &&String| [SERIES, RANK, ARCHIVE].iter().any(|start| tag.starts_with(start));
+    let is_wanted = |tag: &&String| {
+        [SERIES, RANK, ARCHIVE, POOL, JOINS].iter().any(|start| tag.starts_with(start))
+    };
     snapshot.tags.iter().flatten().filter(is_wanted).cloned()
 }
 
@@ -84,6 +101,7 @@ impl Backup {
             id,
             name: String::new(),
             series: None,
+            identity: None,
             time,
             rank: time,
             follows_repair: false,
@@ -91,6 +109,7 @@ impl Backup {
         };
         backup.name = backup.tag(TAG).or(backup.tag(PIN_OF)).unwrap_or_default().into();
         backup.series = backup.tag(SERIES).map(Into::into);
+        backup.identity = backup.tag(POOL).and_then(spellings::identity_in);
         backup.rank = backup.tag(RANK).and_then(|rank| rank.parse().ok()).unwrap_or(time);
         let is_ours = backup.snapshot.hostname == HOST && backup.snapshot.username.is_empty();
         (is_ours || !backup.name.is_empty() || backup.pin().is_some()).then_some(backup)
@@ -156,6 +175,30 @@ fn infer_name(backup: &Backup, all: &[Backup]) -> (String, Option<String>) {
     (path.filter(|path| !path.is_empty()).unwrap_or("/").into(), None)
 }
 
+/// Gives each backup the series that its own has joined, and the name that this has in a pool.
+fn join_by_tags(all: &mut [Backup], pools: &Known) -> Joined {
+    let mut joined = Joined::default();
+    for backup in all.iter_mut() {
+        let Backup { name, series, snapshot, identity, .. } = backup;
+        let is_owner =
+            |owner: &str| series.as_ref().is_none_or(|own| *own == series_of(name, owner));
+        *identity = identity.take().or_else(|| pools.identity(name, is_owner));
+        for other in snapshot.tags.iter().flatten().filter_map(|tag| tag.strip_prefix(JOINS)) {
+            series.iter().for_each(|own| joined.join(own, other));
+        }
+    }
+    let mut identities = BTreeMap::new();
+    for backup in all.iter_mut() {
+        backup.series = backup.series.as_deref().map(|series| joined.leader(series).into());
+        identities.extend(backup.series.clone().zip(backup.identity.clone()));
+    }
+    for backup in all {
+        let of_series = backup.series.as_ref().and_then(|series| identities.get(series));
+        backup.identity = of_series.cloned().or(backup.identity.take());
+    }
+    joined
+}
+
 /// What lunfs has in a repository.
 pub struct Catalogue {
     /// Oldest first. A pin counts once its backup is forgotten, since it may have the only copy of
@@ -165,6 +208,8 @@ pub struct Catalogue {
     pub pins: Vec<Backup>,
     /// The number of damaged snapshots.
     pub unread: usize,
+    joined: Joined,
+    pools: Known,
 }
 
 impl Catalogue {
@@ -180,15 +225,54 @@ impl Catalogue {
                 }
             }
         })?;
-        Ok(Catalogue::new(all, unread))
+        let mut catalogue = Catalogue::new(all, unread, Known::read());
+        let rivals = catalogue.rivals();
+        // Series that cannot be compared stay apart, and their name then raises a question.
+        if let Some(Ok(index)) = (!rivals.is_empty()).then(|| Index::load(repository)) {
+            let fingerprint = |backup: &Backup| Fingerprint::of_backup(backup.contents(&index));
+            for [one, other] in rivals {
+                if fingerprint(&one).is_some_and(|own| Some(own) == fingerprint(&other)) {
+                    catalogue.join(&one, &other);
+                }
+            }
+        }
+        Ok(catalogue)
     }
 
-    fn new(mut all: Vec<Backup>, unread: usize) -> Catalogue {
+    /// The pairs of last backups whose series are apart, although they have one name in a pool.
+    fn rivals(&self) -> Vec<[Backup; 2]> {
+        let mut groups = BTreeMap::<_, Vec<&Backup>>::new();
+        for last in self.lasts().into_iter().filter(|last| last.series.is_some()) {
+            last.identity
+                .iter()
+                .for_each(|identity| groups.entry(identity).or_default().push(last));
+        }
+        let mut pairs = Vec::new();
+        for group in groups.values() {
+            for (at, one) in group.iter().enumerate() {
+                pairs.extend(group[..at].iter().map(|other| [(*one).clone(), (*other).clone()]));
+            }
+        }
+        pairs
+    }
+
+    fn join(&mut self, one: &Backup, other: &Backup) {
+        let Some((one, other)) = one.series.as_ref().zip(other.series.as_ref()) else { return };
+        self.joined.join(one, other);
+        for series in
+            self.backups.iter_mut().chain(&mut self.pins).flat_map(|backup| &mut backup.series)
+        {
+            *series = self.joined.leader(series).into();
+        }
+    }
+
+    fn new(mut all: Vec<Backup>, unread: usize, pools: Known) -> Catalogue {
         // An original is preferred to what restic has derived from it.
         all.sort_by_key(|backup| (backup.rank, backup.snapshot.original.is_none(), backup.id));
         while let Some(at) = all.iter().position(|backup| backup.name.is_empty()) {
             (all[at].name, all[at].series) = infer_name(&all[at], &all);
         }
+        let joined = join_by_tags(&mut all, &pools);
         let mut repaired = BTreeSet::new();
         for backup in &mut all {
             backup.follows_repair = backup.snapshot.parent.is_some_and(|id| repaired.contains(&id));
@@ -203,14 +287,71 @@ impl Catalogue {
             .map(|backup| backup.snapshot.tree)
             .collect();
         all.retain(|backup| backup.pin().is_none() || trees.insert(backup.snapshot.tree));
-        Catalogue { backups: all, pins, unread }
+        Catalogue { backups: all, pins, unread, joined, pools }
+    }
+
+    /// The files of pools that a name stands for: by this machine's pools, or else by the backups.
+    fn identities(&self, name: &str) -> BTreeSet<Identity> {
+        if let Some(own) = self.pools.identity(name, |_| true) {
+            return [own].into();
+        }
+        let all =
+            self.backups.iter().filter_map(|backup| Some((backup, backup.identity.as_ref()?)));
+        let named = all.filter(|(backup, identity)| backup.name == name || identity.name == name);
+        named.map(|(_, identity)| identity.clone()).collect()
+    }
+
+    /// Tells the backups of a name, in any of its spellings.
+    pub fn is_of(&self, name: &str) -> impl Fn(&Backup) -> bool + use<> {
+        let (identities, name) = (self.identities(name), name.to_owned());
+        move |backup| {
+            backup.name == name
+                || backup.identity.as_ref().is_some_and(|own| identities.contains(own))
+        }
     }
 
     /// The backups of a name that may belong to a series, or to any; newest first.
     pub fn of(&self, name: &str, series: Option<&str>) -> Vec<&Backup> {
+        let (is_of, series) = (self.is_of(name), series.map(|series| self.joined.leader(series)));
         let is_in =
             |backup: &Backup| backup.series.as_deref().zip(series).is_none_or(|(a, b)| a == b);
-        self.backups.iter().rev().filter(|backup| backup.name == name && is_in(backup)).collect()
+        self.backups.iter().rev().filter(|backup| is_of(backup) && is_in(backup)).collect()
+    }
+
+    /// The series that a backup of a disk continues: `own`, which is that of its spelling, unless
+    /// only another spelling has backups of it. Fails if `own` is that of another disk.
+    pub fn continued(
+        &self,
+        name: &str,
+        own: &str,
+        disk: &Disk,
+        index: &Index<'_>,
+    ) -> Result<String> {
+        let (own, all) = (self.joined.leader(own), self.series(name));
+        let lasts = all.iter().filter_map(|series| {
+            self.of(name, Some(series)).into_iter().find(|backup| backup.series.is_some())
+        });
+        let (own_last, others): (Vec<_>, Vec<_>) =
+            lasts.partition(|last| last.series.as_deref() == Some(own));
+        let is_of_disk = |last: &Backup| {
+            anyhow::Ok(
+                Fingerprint::of_backup(last.contents(index)) == Some(Fingerprint::of_disk(disk)?),
+            )
+        };
+        for last in others.into_iter().filter(|last| last.identity.is_some()) {
+            if !is_of_disk(last)? {
+                continue;
+            }
+            // Its retention would remove the backups of the other disk.
+            ensure!(
+                own_last.is_empty() || is_of_disk(own_last[0])?,
+                "that path now leads to the disk that is backed up as {}, and its own backups are \
+                 of another disk; nothing was done: give the path that the wanted disk has now",
+                last.name
+            );
+            return Ok(last.series.clone().unwrap_or_default());
+        }
+        Ok(own.into())
     }
 
     /// The last backup of each series.
@@ -234,6 +375,23 @@ impl Catalogue {
         if self.of(key, None).is_empty() { source::absolute(key) } else { key.into() }
     }
 
+    /// The last backup of each series whose name is below a directory, a mount point or a pool.
+    pub fn below(&self, key: &str) -> Vec<&Backup> {
+        let dir = format!("{}/", source::absolute(key).trim_end_matches('/'));
+        let is_below = |backup: &&Backup| {
+            backup.name.starts_with(&dir)
+                || backup.identity.as_ref().is_some_and(|own| own.name.starts_with(&dir))
+        };
+        let series = BTreeSet::from_iter(
+            self.backups.iter().filter(is_below).filter_map(|backup| backup.series.as_ref()),
+        );
+        let is_name = key.is_empty() || !self.of(&self.name(key), None).is_empty();
+        let is_wanted = |last: &&Backup| {
+            is_below(last) || last.series.as_ref().is_some_and(|own| series.contains(own))
+        };
+        self.lasts().into_iter().filter(|last| !is_name && is_wanted(last)).collect()
+    }
+
     /// The last backup of a name, or the one whose ID begins so, or did before restic changed it.
     pub fn find(&self, key: &str) -> Result<&Backup> {
         let name = self.name(key);
@@ -255,14 +413,33 @@ impl Catalogue {
 
     /// `here`: the series that a backup of this name would join now.
     fn last(&self, name: &str, here: Option<&str>, now: Timestamp) -> Result<&Backup> {
-        let series = self.series(name);
+        let (series, here) = (self.series(name), here.map(|here| self.joined.leader(here)));
         let all = self.of(name, here.filter(|here| series.contains(here)));
         let last = all[0];
-        let is_own = here.is_some() && last.series.as_deref() == here;
+        let is_respelled = series.len() == 1
+            && last.identity.is_some()
+            && last.identity == self.pools.identity(name, |_| true);
+        let is_own = here.is_some() && last.series.as_deref() == here
+            || is_respelled && last.series.is_some();
+        let newest = self.of(name, None)[0];
+        if newest.id != last.id && newest.name != last.name && newest.identity.is_some() {
+            let (other, id) = (&newest.name, newest.id.short());
+            bail!(
+                "the later backup {id} of {other} may be of another disk with that name: give its \
+                 ID, or {} for the last one of {name}",
+                last.id.short()
+            );
+        }
         let is_early = last.series.is_none() && last.time > now + SKEW && all.len() > 1;
         let larger = all[1..].iter().find(|backup| !backup.is_archive());
         let larger = larger.filter(|backup| backup.disks().count() > last.disks().count());
+        // Backups of 0.4.0 have neither a series nor a fingerprint.
+        let may_be_other_disk = |backup: &&Backup| {
+            backup.name != last.name
+                && (last.series.is_none() || backup.series.is_none() && backup.name == name)
+        };
         let doubts = [
+            (all.iter().any(may_be_other_disk), "its spellings may have named different disks"),
             (self.unread > 0, "a snapshot that cannot be read may be newer"),
             (
                 series.len() + usize::from(last.series.is_none()) > 1 && !is_own,
@@ -284,10 +461,16 @@ impl Catalogue {
     }
 
     /// The snapshot that continues a series at this time, without its tree and its disks.
-    pub fn next(&self, name: &str, series: &str, time: &str, is_archive: bool) -> Result<Snapshot> {
-        let mut tags = vec![format!("{TAG}{name}"), format!("{SERIES}{series}")];
+    pub fn next(&self, place: &Place<'_>, time: &str, is_archive: bool) -> Result<Snapshot> {
+        let Place { name, owner, series } = *place;
+        let tagged = series_of(name, owner);
+        let mut tags = vec![format!("{TAG}{name}"), format!("{SERIES}{tagged}")];
         tags.extend(is_archive.then(|| ARCHIVE.into()));
+        tags.extend(self.pools.identity(name, |own| own == owner).as_ref().map(spellings::tag_of));
         let own = self.of(name, Some(series));
+        let others =
+            own.iter().filter_map(|backup| backup.tag(SERIES)).filter(|other| *other != tagged);
+        tags.extend(BTreeSet::from_iter(others).into_iter().map(|other| format!("{JOINS}{other}")));
         let now = time.parse::<Timestamp>()?;
         if let Some(last) = own.first().filter(|last| last.rank >= now) {
             tags.push(format!("{RANK}{}", last.rank.checked_add(SignedDuration::from_nanos(1))?));
@@ -296,11 +479,13 @@ impl Catalogue {
             }
         }
         let is_foreign = |backup: &Backup| {
-            backup.series.as_ref().is_some_and(|other| other != series) && backup.pin().is_none()
+            backup.series.as_ref().is_some_and(|other| other != series)
+                && backup.name == name
+                && backup.pin().is_none()
         };
         let is_taken =
             self.of(name, None).iter().any(|other| is_foreign(other) && !other.has_own_group());
-        let had_group = own.iter().any(|backup| backup.has_own_group());
+        let had_group = own.iter().any(|backup| backup.name == name && backup.has_own_group());
         if is_taken && !had_group {
             errln!("{name}: another volume or domain uses this name; both are kept apart");
         }
@@ -308,7 +493,7 @@ impl Catalogue {
             time: time.into(),
             parent: own.first().map(|last| last.id),
             paths: Some(Vec::from_iter(
-                (is_taken || had_group).then(|| format!("{GROUP}{series}")),
+                (is_taken || had_group).then(|| format!("{GROUP}{tagged}")),
             )),
             hostname: HOST.into(),
             tags: Some(tags),
@@ -326,15 +511,19 @@ mod tests {
     fn meant(made: &[(&str, u32, usize)], edit: fn(u8, &mut Snapshot)) -> Option<u8> {
         let mut all = Vec::new();
         for (n, (series, year, disks)) in (0..).zip(made) {
-            let (before, time) =
-                (Catalogue::new(all.clone(), 0), format!("{year}-01-01T00:00:00Z"));
-            let mut snapshot = before.next("vm", series, &time, *disks == 0).unwrap();
+            let (before, time) = (
+                Catalogue::new(all.clone(), 0, Known::default()),
+                format!("{year}-01-01T00:00:00Z"),
+            );
+            let place = Place { name: "vm", owner: series, series: &series_of("vm", series) };
+            let mut snapshot = before.next(&place, &time, *disks == 0).unwrap();
             snapshot.paths.as_mut()?.extend(vec!["/d".into(); *disks]);
             edit(n, &mut snapshot);
             all.extend(Backup::new(Id([n; 32]), snapshot));
         }
         let now = "2030-01-01T00:00:00Z".parse().unwrap();
-        Catalogue::new(all, 0).last("vm", Some("a"), now).ok().map(|backup| backup.id.0[0])
+        let catalogue = Catalogue::new(all, 0, Known::default());
+        catalogue.last("vm", Some(&series_of("vm", "a")), now).ok().map(|backup| backup.id.0[0])
     }
 
     #[test]

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
@@ -19,12 +19,15 @@ use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::is_reply;
+use lunfs_client::location;
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{digest, id_of};
 use lunfs_mover::reader::{self, Damage, Hold, Reader};
 use lunfs_mover::receive::latest;
 use lunfs_mover::scrub::Verified;
 use lunfs_mover::traits::{self, Scope};
+use lunfs_pool::disks::list;
+use lunfs_pool::resolve::{self, Directory, Target};
 use lunfs_pool::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
@@ -37,7 +40,7 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::{errln, outln};
 use lunfs_terminal::size::Size;
 
-use crate::catalogue::{Backup, Catalogue, place, series_of};
+use crate::catalogue::{Backup, Catalogue, Place, place, series_of};
 use crate::chunks::{Chunks, Parent};
 use crate::daemons::Daemons;
 use crate::manifest::{
@@ -63,17 +66,60 @@ struct Made {
     points: Vec<PathBuf>,
 }
 
-/// The name of each backup, and its disks; none for a domain.
-fn requested(options: &Create) -> Vec<(String, &[PathBuf])> {
-    let name = |path: &PathBuf| series::find(path).map_or_else(|_| encode(path), |(_, name)| name);
-    let groups = options.disks.chunks(if options.each { 1 } else { options.disks.len().max(1) });
+/// What one backup is to hold.
+enum Subject {
+    Disks(Vec<PathBuf>),
+    /// The domain of its name.
+    Domain,
+    /// It stands for backups that are unknown for this reason, fails, and so shows in `status`.
+    Unknown(String),
+}
+
+/// A subject for each disk below a directory, and one for those that may be missing.
+fn subjects_in(path: &Path, dir: &Directory) -> Vec<(String, Subject)> {
+    let (disks, failure) = match list::to_back_up(dir) {
+        Ok((disks, false)) => (disks, Some("not all of its disks can be listed".into())),
+        Ok((disks, true)) if disks.is_empty() => (disks, Some("it has no disks".into())),
+        Ok((disks, true)) => (disks, None),
+        Err(why) => (BTreeSet::new(), Some(format!("{why:#}"))),
+    };
+    // A failure costs only these warnings.
+    for image in list::plain_images(dir).unwrap_or_default() {
+        errln!(
+            "{} is a plain file, and is left out: `lunfs disk convert` makes it a disk",
+            encode(image)
+        );
+    }
+    let unknown = failure.map(|why| (location::absolute(path), Subject::Unknown(why)));
+    disks.into_iter().map(|disk| of_disks(vec![disk])).chain(unknown).collect()
+}
+
+fn of_disks(disks: Vec<PathBuf>) -> (String, Subject) {
+    let name = series::find(&disks[0]).map_or_else(|_| encode(&disks[0]), |(_, name)| name);
+    (name, Subject::Disks(disks))
+}
+
+/// The name and the subject of each backup.
+fn requested(options: &Create) -> Vec<(String, Subject)> {
+    let (mut disks, mut found) = (Vec::new(), Vec::new());
+    for path in &options.disks {
+        match resolve::target(path) {
+            Ok(Target::Directory(dir)) => found.extend(subjects_in(path, &dir)),
+            // Its backup reports the error.
+            Ok(Target::File(_)) | Err(_) => disks.push(path.clone()),
+        }
+    }
+    let groups = disks.chunks(if options.each { 1 } else { disks.len().max(1) });
+    let mut all = Vec::from_iter(groups.map(|disks| of_disks(disks.into())).chain(found));
+    let mut names = BTreeSet::new();
+    all.retain(|(name, _)| names.insert(name.clone()));
     let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
     if options.running_domains {
         // Without a list, this stands for them: it fails too, and so shows in `status`.
         domains.extend(running_domains().unwrap_or_else(|_| vec!["(running domains)".into()]));
     }
-    let domains = domains.into_iter().map(|name| (name, &[][..]));
-    groups.map(|disks| (name(&disks[0]), disks)).chain(domains).collect()
+    all.extend(domains.into_iter().map(|name| (name, Subject::Domain)));
+    all
 }
 
 /// Makes each backup, even if another one fails.
@@ -98,8 +144,8 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
                 lock,
                 catalogue,
             };
-            for (name, disks) in &requested {
-                made.push(run.one(name, disks, &mut daemons)?);
+            for (name, subject) in &requested {
+                made.push(run.one(name, subject, &mut daemons)?);
                 made.last().filter(|_| !settings.options.json).inspect(|last| last.print());
             }
             damage::remember(index);
@@ -174,9 +220,9 @@ struct Making<'a> {
 }
 
 impl Run<'_> {
-    fn one(&self, name: &str, disks: &[PathBuf], daemons: &mut Daemons) -> Result<Made> {
+    fn one(&self, name: &str, subject: &Subject, daemons: &mut Daemons) -> Result<Made> {
         let began = lunfs_sys::now_ms();
-        let (mut made, mut result) = self.attempt(name, disks);
+        let (mut made, mut result) = self.attempt(name, subject);
         for _ in 0..RESTARTS_MAX {
             let is_used = |point: &PathBuf| made.points.is_empty() || made.points.contains(point);
             if result.is_ok() || !daemons.wait_for_successor(is_used) {
@@ -185,7 +231,7 @@ impl Run<'_> {
             errln!("{name}: a daemon was restarted, so this backup begins again");
             // It has the data that the last attempt has stored.
             let index = &damage::index(self.index.repository)?;
-            (made, result) = Run { index, ..*self }.attempt(name, disks);
+            (made, result) = Run { index, ..*self }.attempt(name, subject);
         }
         let point = made.points.first().map(encode);
         if let Err(error) = result {
@@ -205,9 +251,12 @@ impl Run<'_> {
         Ok(made)
     }
 
-    fn attempt(&self, name: &str, disks: &[PathBuf]) -> (Made, Result<()>) {
-        let source =
-            if disks.is_empty() { Source::of_domain(name) } else { Source::of_disks(disks) };
+    fn attempt(&self, name: &str, subject: &Subject) -> (Made, Result<()>) {
+        let source = match subject {
+            Subject::Disks(disks) => Source::of_disks(disks),
+            Subject::Domain => Source::of_domain(name),
+            Subject::Unknown(why) => Err(anyhow!("{why}")),
+        };
         let points =
             source.iter().flat_map(|source| &source.disks).map(|disk| disk.mount.point.clone());
         let mut made = Made { points: points.collect(), ..Made::new(name.into()) };
@@ -216,22 +265,29 @@ impl Run<'_> {
     }
 
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
-        let user = digest(&format!("{}/{}", self.index.repository.config.id, made.row.name));
-        let prefix = format!("{SNAPSHOTS}{}-", &user[..8]);
-        let snapshot = format!("{prefix}{}", Id(random()).short());
+        let prefix_of = |name: &str| {
+            let user = digest(&format!("{}/{name}", self.index.repository.config.id));
+            format!("{SNAPSHOTS}{}-", &user[..8])
+        };
+        let snapshot = format!("{}{}", prefix_of(&made.row.name), Id(random()).short());
         // An error costs only the warning.
         if shares_volume(&self.index.repository.shown, &source.disks).unwrap_or(false) {
             errln!("{}: the repository is on its volume, and would be lost too", made.row.name);
         }
-        let series = series_of(&made.row.name, &source.owner()?);
-        let next = self.catalogue.next(&made.row.name, &series, &now(), self.is_archive)?;
+        let (name, owner) = (&made.row.name.clone(), &source.owner()?);
+        let series = &self.catalogue.continued(
+            name,
+            &series_of(name, owner),
+            &source.disks[0],
+            self.index,
+        )?;
+        let next = self.catalogue.next(&Place { name, owner, series }, &now(), self.is_archive)?;
+        let earlier = self.catalogue.of(name, Some(series));
+        // The snapshot of the last backup may have been taken for another spelling.
+        let spellings = earlier.iter().map(|backup| &backup.name).chain([name]);
+        let prefixes = BTreeSet::from_iter(spellings.map(|name| prefix_of(name)));
         let job = Job::start(JobKind::Backup, &Disks::Reads(&source.disks[0]), self.mover)?;
-        let last = self
-            .catalogue
-            .of(&made.row.name, Some(&series))
-            .first()
-            .copied()
-            .filter(|_| !self.is_full);
+        let last = earlier.first().copied().filter(|_| !self.is_full);
         // A damaged parent only costs time.
         let parent = last.and_then(|last| Some((last, last.contents(self.index).manifest().ok()?)));
         let (index, writer) = (self.index, Writer::new(self.index));
@@ -241,7 +297,8 @@ impl Run<'_> {
         let is_durable = making.made.id.is_some();
         assert_eq!(result.is_ok(), is_durable, "only a durable backup replaces the last snapshot");
         let is_unwanted = |version: &Version| {
-            version.name.starts_with(&prefix) && (version.name == snapshot) != is_durable
+            let is_own = prefixes.iter().any(|prefix| version.name.starts_with(prefix));
+            is_own && (version.name == snapshot) != is_durable
         };
         for disk in &source.disks {
             if let Err(why) = delete_own_snapshots(disk, is_unwanted) {

@@ -22,9 +22,15 @@ use crate::{damage, watch};
 /// Lists the backups, oldest first.
 pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
     let catalogue = Catalogue::load(&settings.open()?)?;
-    let name = name.as_deref().map(|key| catalogue.name(key));
+    let names = name.as_deref().map(|key| {
+        let below = catalogue.below(key).into_iter().map(|last| last.name.clone());
+        Vec::from_iter(below.chain([catalogue.name(key)]).map(|name| catalogue.is_of(&name)))
+    });
     let all = if *pins { &catalogue.pins } else { &catalogue.backups };
-    let all = all.iter().filter(|backup| name.as_ref().is_none_or(|name| *name == backup.name));
+    let is_wanted = |backup: &&Backup| {
+        names.as_ref().is_none_or(|names| names.iter().any(|is_of| is_of(backup)))
+    };
+    let all = all.iter().filter(is_wanted);
     let row = |backup: &Backup| ListedBackup {
         backup: backup.named(),
         time: backup.time.to_string(),
@@ -47,7 +53,11 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
 
 fn wanted<'a>(options: &Verify, catalogue: &'a Catalogue) -> Result<Vec<&'a Backup>> {
     if !options.backups.is_empty() {
-        return options.backups.iter().map(|key| catalogue.find(key)).collect();
+        let of_key = |key: &String| match catalogue.below(key) {
+            none if none.is_empty() => catalogue.find(key).map(|backup| vec![backup]),
+            all => Ok(all),
+        };
+        return Ok(options.backups.iter().map(of_key).collect::<Result<Vec<_>>>()?.concat());
     }
     let needed = catalogue.lasts().into_iter().chain(&catalogue.pins);
     let trees: HashSet<Id> = needed.map(|backup| backup.snapshot.tree).collect();

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
 //! | `variables`, `source`, `monitor` | repositories; disks; outcomes |
+//! | `spellings` | the series of one disk in a pool |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |
@@ -32,6 +33,7 @@ mod restore;
 mod retention;
 mod settings;
 mod source;
+mod spellings;
 mod supply;
 mod variables;
 mod watch;
@@ -82,6 +84,10 @@ fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
 
 fn run(settings: &Settings, command: &Command) -> Result<()> {
     handle_signals()?;
+    if !matches!(command, Command::Init | Command::Supply(_)) {
+        // This machine may not have seen its pools yet. A daemon's supplier must wait for no mount.
+        lunfs_pool::all()?;
+    }
     match command {
         Command::Init => {
             let repository = settings.create()?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lunfs_client::disk::Disk;
 use lunfs_ha::definition::{Layer, Place, Xml};
-use lunfs_pool::series;
+use lunfs_pool::{resolve, series};
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
@@ -42,12 +42,15 @@ pub fn targets<'m>(
     files: &[PathBuf],
     to: Option<&Path>,
 ) -> Result<Vec<(&'m Stored, Disk)>> {
+    let is_named = |disk: &Stored, file: &PathBuf| {
+        old(disk).ends_with(file) || series::is_same(&encode(resolve::name(file)), &disk.path)
+    };
     for file in files {
-        let is_there = manifest.disks.iter().any(|disk| old(disk).ends_with(file));
+        let is_there = manifest.disks.iter().any(|disk| is_named(disk, file));
         ensure!(is_there, "the backup has no {}", encode(file));
     }
     let is_wanted =
-        |disk: &&Stored| files.is_empty() || files.iter().any(|file| old(disk).ends_with(file));
+        |disk: &&Stored| files.is_empty() || files.iter().any(|file| is_named(disk, file));
     let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
     let is_dir = |to: &Path| {
         series::real(to).is_ok_and(|real| real.is_dir())

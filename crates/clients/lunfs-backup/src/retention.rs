@@ -130,19 +130,29 @@ fn expired<'a>(
         format!("this needs a policy with counts or times, such as {EXAMPLE} in {FILE}")
     })?;
     // Backups of 0.4.0 may be those of another volume.
-    let Some(series) = &last.series else { return Ok(Vec::new()) };
+    if last.series.is_none() {
+        return Ok(Vec::new());
+    }
     if let Some(why) = last.disks().find_map(reason_to_keep) {
         errln!("all backups of {} are kept: {why:#}", last.name);
         return Ok(Vec::new());
     }
-    options.push(format!("--tag={SERIES}{series}"));
-    let verb = ["forget", "--dry-run", "--no-lock", "--json", "--host=lunfs", "--group-by=paths"];
+    let series = catalogue.of(&last.name, last.series.as_deref());
+    let tags = BTreeSet::from_iter(series.iter().filter_map(|backup| backup.tag(SERIES)));
+    // Without a tag, restic would choose among all backups.
+    if tags.is_empty() {
+        return Ok(Vec::new());
+    }
+    options.extend(tags.iter().map(|tag| format!("--tag={SERIES}{tag}")));
+    // The paths of one disk differ only in their spelling. Other sets of disks stay apart.
+    let is_one_disk = tags.len() > 1 && series.iter().all(|backup| backup.disks().count() == 1);
+    let groups = if is_one_disk { "--group-by=host" } else { "--group-by=paths" };
+    let verb = ["forget", "--dry-run", "--no-lock", "--json", "--host=lunfs", groups];
     let output = restic(settings, &verb, &options)?;
     let groups = serde_json::Deserializer::from_slice(&output).into_iter().next().transpose();
     let groups: Option<Vec<Group>> = groups.context("restic has printed no JSON")?.flatten();
     let named = groups.into_iter().flatten().filter_map(|group| group.remove).flatten();
     let ids = BTreeSet::from_iter(named.map(|snapshot| snapshot.id));
-    let series = catalogue.of(&last.name, last.series.as_deref());
     let is_regular = |backup: &Backup| backup.series == last.series && backup.is_regular();
     let older = series
         .into_iter()
@@ -209,20 +219,27 @@ fn list(settings: &Settings, all: &[Backup], verb: &str) {
 }
 
 /// An ID must not stand for its name: its user would want the opposite.
-fn named<'a>(catalogue: &'a Catalogue, key: &str) -> Result<&'a Backup> {
+fn named<'a>(catalogue: &'a Catalogue, key: &str) -> Result<Vec<&'a Backup>> {
+    let below = catalogue.below(key);
+    if !below.is_empty() {
+        return Ok(below);
+    }
     let is_name = !catalogue.of(&catalogue.name(key), None).is_empty();
     ensure!(is_name, "no backup has the name {key}; `restic forget ID` removes a single one");
-    catalogue.find(key)
+    Ok(vec![catalogue.find(key)?])
 }
 
 /// Panics if a pin would be removed, or the last regular backup of a name.
 fn assert_removable(catalogue: &Catalogue, all: &[Backup]) {
     let ids = BTreeSet::from_iter(all.iter().map(|backup| backup.id));
     let kept = catalogue.backups.iter().filter(|kept| kept.is_regular() && !ids.contains(&kept.id));
-    let names = BTreeSet::from_iter(kept.map(|kept| &kept.name));
+    let kept = Vec::from_iter(kept);
     for backup in all {
         assert!(backup.pin().is_none(), "{} is a pin", backup.id);
-        assert!(names.contains(&backup.name), "no backup of {} would stay", backup.name);
+        let is_sibling = |kept: &&Backup| {
+            kept.name == backup.name || kept.series.is_some() && kept.series == backup.series
+        };
+        assert!(kept.iter().any(is_sibling), "no backup of {} would stay", backup.name);
     }
 }
 
@@ -313,7 +330,7 @@ pub fn run(settings: &Settings, Prune { names, dry_run }: &Prune) -> Result<()> 
             if names.is_empty() {
                 Ok(all.lasts())
             } else {
-                names.iter().map(|name| named(all, name)).collect()
+                Ok(names.iter().map(|name| named(all, name)).collect::<Result<Vec<_>>>()?.concat())
             }
         },
         *dry_run,

@@ -14,7 +14,7 @@ use lunfs_client::failure::{is_no_disk, is_too_old};
 use lunfs_ha::definition::{Layer, Place, Xml, child, exported_file};
 use lunfs_ha::virsh;
 use lunfs_mover::supply::volume_of;
-use lunfs_pool::series;
+use lunfs_pool::{resolve, series};
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{HostError, Mount};
 use lunfs_terminal::out::errln;
@@ -63,7 +63,7 @@ pub fn running_domains() -> Result<Vec<String>> {
 
 /// A path as the name of a backup, even if its file is gone.
 pub fn absolute(path: &str) -> String {
-    let path = std::path::absolute(decode(path)).unwrap_or_default();
+    let path = std::path::absolute(resolve::name(decode(path).as_ref())).unwrap_or_default();
     if let Some(Ok((_, name))) = path.is_symlink().then(|| series::find(&path)) {
         return name;
     }

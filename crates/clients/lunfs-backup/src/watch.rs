@@ -1,6 +1,8 @@
 //! `lunfs backup watch`: compares the disks that need a backup with the pins in the repositories.
 //!
 //! It renews a lost pin, but deletes none: its disk may be on a volume that this machine lacks.
+//!
+//! Invariant: a pin counts as unused only if every disk that could need it is known.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -93,6 +95,22 @@ impl User {
         samples.try_for_each(|at| index.read(BlobKind::Data, ids[at % ids.len()]).map(drop))
     }
 
+    /// Adds a pin that names its volume, if it has moved there from outside that volume's pool.
+    /// Otherwise its pins would seem unused while this volume is not mounted.
+    fn follow_move(&self, index: &Index<'_>, catalogue: &Catalogue, lock: &Held<'_>) -> Result<()> {
+        let disk = Disk::named(&self.path)?;
+        let own = volume_of(&disk.mount)?;
+        let pools = lunfs_pool::remembered().into_iter().map(|(pool, _)| pool);
+        let pools = Vec::from_iter(pools.filter(|pool| pool.has(&own)));
+        let is_near = |volume: &str| volume == own || pools.iter().any(|pool| pool.has(volume));
+        let pins = pin::pins_of(catalogue, &self.stored);
+        let volumes = Vec::from_iter(pins.iter().filter_map(|pin| pin.tag(pin::VOLUME)));
+        if volumes.is_empty() || volumes.into_iter().any(is_near) {
+            return Ok(());
+        }
+        pin::renew(index, lock, &self.stored, &disk)
+    }
+
     /// Renews its pin if that is lost.
     fn keep(
         &self,
@@ -127,12 +145,22 @@ impl User {
     }
 }
 
+/// Whether the source of a disk that is incomplete or damaged is unknown.
+fn has_lost_record(path: &Path) -> bool {
+    let source = Disk::named(path).and_then(|disk| disk.source());
+    !source.is_ok_and(|needed| needed.is_some_and(|needed| needed.description.is_some()))
+}
+
 struct Watch<'a> {
     settings: &'a Settings,
     no_lock: bool,
     users: Vec<User>,
     /// The volumes whose disks are all known.
     volumes: BTreeSet<String>,
+    /// The volumes whose disks may be lost, or have moved to one that was not searched.
+    partial: BTreeSet<String>,
+    /// A disk needs a source whose record cannot be read, or a mount could not be searched.
+    has_unknown: bool,
     /// The mount points that were searched completely.
     points: BTreeSet<String>,
     findings: Vec<Finding>,
@@ -141,8 +169,9 @@ struct Watch<'a> {
 impl<'a> Watch<'a> {
     /// Searches the mounts of this machine.
     fn new(settings: &'a Settings, no_lock: bool) -> Result<Watch<'a>> {
-        let (users, volumes, points, findings) = Default::default();
-        let mut watch = Watch { settings, no_lock, users, volumes, points, findings };
+        let (users, volumes, partial, has_unknown, points, findings) = Default::default();
+        let mut watch =
+            Watch { settings, no_lock, users, volumes, partial, has_unknown, points, findings };
         // Only root learns of sources.
         let is_searched =
             |mount: &&Mount| !mount.is_read_only() && rustix::process::geteuid().is_root();
@@ -151,13 +180,45 @@ impl<'a> Watch<'a> {
             let (what, delay) = match watch.search(mount) {
                 Ok(()) if watch.users.len() == before => continue,
                 Ok(()) => ("have not been examined for a day".into(), DAY_MS),
-                Err(why) => (format!("cannot be listed: {why:#}"), 0),
+                Err(why) => {
+                    watch.has_unknown = true;
+                    (format!("cannot be listed: {why:#}"), 0)
+                }
             };
             let what = format!("the archived disks of {point} {what}");
             let new = finding(Code::Unchecked, &point, what, TIMER);
             watch.findings.push(Finding { mountpoint: point, due_ms: new.due_ms + delay, ..new });
         }
+        watch.require_whole_pools()?;
         Ok(watch)
+    }
+
+    /// A disk may have moved to any member of its pool, and may have lost its pin there.
+    fn require_whole_pools(&mut self) -> Result<()> {
+        let mounted = control::lunfs_mounts()?;
+        for (pool, _) in lunfs_pool::remembered() {
+            let (known, unknown): (Vec<_>, Vec<_>) =
+                pool.members.iter().partition(|member| self.volumes.contains(&member.volume));
+            // A mount that has failed is reported already.
+            let is_missing =
+                |point: &str| mounted.iter().all(|mount| encode(&mount.point) != point);
+            for member in
+                unknown.iter().filter(|member| !known.is_empty() && is_missing(&member.point))
+            {
+                let what = format!(
+                    "the archived disks of {} cannot be listed: it is not mounted",
+                    member.point
+                );
+                let advice = "mount it, or if it is lost, use `lunfs pool remove --force`";
+                self.findings.push(finding(Code::Unchecked, &member.point, what, advice));
+            }
+            // The pins of a lost member have the only copies of its archived disks.
+            if !unknown.is_empty() || !pool.lost.is_empty() {
+                self.partial
+                    .extend(pool.members.into_iter().chain(pool.former).map(|entry| entry.volume));
+            }
+        }
+        Ok(())
     }
 
     fn search(&mut self, mount: &Mount) -> Result<()> {
@@ -165,6 +226,11 @@ impl<'a> Watch<'a> {
         let volume = volume_of(mount)?;
         if !self.volumes.contains(&volume) {
             self.walk(mount, Path::new(""))?;
+        }
+        // A repair may have dropped a disk whose only copy is in its pin.
+        let status = call(mount, request::Watch { since: None });
+        if !status.is_ok_and(|status| status.repaired_ms.is_none()) {
+            self.partial.insert(volume.clone());
         }
         self.volumes.insert(volume);
         self.points.insert(encode(&mount.point));
@@ -182,6 +248,8 @@ impl<'a> Watch<'a> {
                 }
                 let path = dir.join(decode(&disk.path));
                 let found = User::at(&mount.point.join(&path));
+                self.has_unknown |=
+                    matches!(found, Ok(None)) && has_lost_record(&mount.point.join(&path));
                 results.push((found.map(|user| self.users.extend(user)), path));
             }
             for path in batch.directories.iter().flatten().map(|name| dir.join(decode(name))) {
@@ -205,6 +273,10 @@ impl<'a> Watch<'a> {
                 for user in &users {
                     let unreadable = user.read(index).err().filter(|_| !user.has_left());
                     let kept = user.keep(index, catalogue, lock);
+                    if let Some(lock) = lock.filter(|_| kept.is_none()) {
+                        // Its old pin keeps its data, and the next run tries again.
+                        drop(user.follow_move(index, catalogue, lock));
+                    }
                     all.extend(unreadable.map(|why| user.unreadable(&why)).or(kept));
                 }
                 damage::remember(index);
@@ -219,10 +291,19 @@ impl<'a> Watch<'a> {
     }
 
     fn unused(&self, repository: &Repository, catalogue: &Catalogue) -> Vec<Finding> {
-        let is_unused = |pin: &&Backup| {
+        let is_on_known_volume = |pin: &Backup| {
             let of_path = || pin.pin().and_then(|(path, _)| source::volume_at(path).ok()?);
             let volume = pin.tag(pin::VOLUME).map(Into::into).or_else(of_path);
-            volume.is_some_and(|volume| self.volumes.contains(&volume))
+            volume.is_some_and(|volume| {
+                self.volumes.contains(&volume) && !self.partial.contains(&volume)
+            })
+        };
+        let key_of = |pin: &Backup| pin.pin().map(|(_, key)| key.to_owned());
+        let is_unused = |pin: &&Backup| {
+            let mut of_its_disk =
+                catalogue.pins.iter().filter(|other| key_of(other) == key_of(pin));
+            !self.has_unknown
+                && of_its_disk.all(is_on_known_volume)
                 && !self.users.iter().any(|user| pin::is_of(pin, &user.stored))
         };
         // `conclude` reports this error.

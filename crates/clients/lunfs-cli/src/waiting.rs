@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use lunfs_api::Call;
 use lunfs_api::reply::{Job, JobKind};
+use lunfs_client::failure::CouldNotRun;
 use lunfs_client::{background, job, location};
 use lunfs_sys::Mount;
 
@@ -28,6 +29,14 @@ impl Waiting {
             background::become_worker(id, kind)?;
         }
         self.no_wait.then(|| background::launch(json)).transpose()
+    }
+
+    /// Fails for `--no-wait` and `--json`, whose output describes one job, in a command that has
+    /// several.
+    pub fn ensure_plain(&self, json: bool) -> Result<()> {
+        let why = "--json and --no-wait need one volume; nothing was done: give a mount point";
+        ensure!(!json && !self.no_wait, CouldNotRun(why.into()));
+        Ok(())
     }
 
     /// Starts a job of a daemon, and waits until it has succeeded. `None`: with `--no-wait`, the

@@ -113,7 +113,12 @@ impl Disk {
         let name = path.file_name().filter(|name| encode(path).ends_with(&encode(name)));
         let name = name.with_context(|| format!("{} is not a file name", encode(path)))?.into();
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let (mount, inside) = control::file_to_change(dir)?;
+        let (mount, inside) = control::file_to_change(dir).map_err(|error| {
+            match std::path::absolute(path).is_ok_and(|path| location::mounted_at(&path).is_ok()) {
+                true => HostError::new(format!("{} is a mount point, not a disk", encode(path))),
+                false => error,
+            }
+        })?;
         ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
         Ok(Disk { mount, inside, dir: Arc::new(PathHandle::find(dir)?), name })
     }

@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`control`], [`failure`] | mounts and their sockets; the kind of an error, for scripts |
+//! | [`fstab`] | the volumes that are mounted at boot |
 //! | [`runtime`], [`wait`], [`long_waits`] | signals; the bounded wait; saying what takes long |
 //! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
 //! | [`disk`], [`records`] | a disk, and requests about it; the records in `.lunfs` |
@@ -21,6 +22,7 @@ pub mod control;
 pub mod disk;
 pub mod failure;
 pub mod force;
+pub mod fstab;
 pub mod job;
 pub mod location;
 pub mod long_waits;

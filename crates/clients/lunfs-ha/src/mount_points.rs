@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use lunfs_client::control;
 use lunfs_client::location::{self, shown};
+use lunfs_pool::resolve;
 
 /// The mount points of this machine that can take locks.
 pub fn writable() -> Result<Vec<PathBuf>> {
@@ -15,7 +16,7 @@ pub fn writable() -> Result<Vec<PathBuf>> {
 
 /// The mount point of the root of the volume that contains a path.
 pub fn containing(dir: &Path) -> Result<PathBuf> {
-    let mount = location::whole_mount(&location::mount_around(dir)?);
+    let mount = location::whole_mount(&resolve::mount(dir)?);
     ensure!(mount.root == Path::new("/"), "only a part of the volume is mounted at {}", shown(dir));
     Ok(mount.point)
 }

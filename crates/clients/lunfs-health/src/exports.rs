@@ -1,6 +1,7 @@
 //! The problems of exports: their states, and lines of the lists that have no export.
 
 use lunfs_api::reply::{Export, ExportState};
+use lunfs_pool::moves::kinds::is_medium;
 
 use crate::facts::{Disagreements, Facts};
 use crate::problem::{Level, Problem};
@@ -30,6 +31,10 @@ fn of_state(export: &Export) -> Option<Problem> {
     let again = format!("stop its clients, run `lunfs unexport {socket}`, and export it again");
     let (level, code, what, advice) = match export.state.as_ref()? {
         ExportState::Ok => return None,
+        // A drain renames the original of a medium under its readers.
+        ExportState::Moved if export.path.as_ref().is_some_and(|path| is_medium(path.as_ref())) => {
+            return None;
+        }
         ExportState::Moved => (
             Level::Warning,
             "export_moved",

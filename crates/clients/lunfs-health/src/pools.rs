@@ -28,13 +28,17 @@ pub fn examine(point: &str, volume: Option<&str>, members: &[Watched]) -> Vec<Pr
                 advice: "give up one side with `lunfs pool remove --force`".into(),
             });
         } else if at == point && blocked > 0 {
-            let command =
-                if member.is_draining { format!("drain {at}") } else { format!("balance {pool}") };
+            let advice = match member.is_draining {
+                true => format!("run `lunfs pool drain {at}` again, which says why, or add --undo"),
+                false => format!(
+                    "`lunfs pool work` says why; `lunfs pool balance {pool} --undo` ends a balance"
+                ),
+            };
             all.push(Problem {
                 level: Level::Warning,
                 code: "moves_blocked",
                 what: format!("files that are to leave this member cannot move: {blocked}"),
-                advice: format!("run `lunfs pool {command}` again, which says why, or add --undo"),
+                advice,
             });
         }
     }

@@ -30,7 +30,7 @@ fn source_of(disk: &Disk) -> Result<Option<Description>> {
 }
 
 /// The archived backup that a disk equals.
-fn archive_of(disk: &Disk) -> Result<Option<Description>> {
+pub fn archive_of(disk: &Disk) -> Result<Option<Description>> {
     let needed = disk
         .source()?
         .filter(|needed| needed.state == SourceState::Archived && needed.is_unchanged);

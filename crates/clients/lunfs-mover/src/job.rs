@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
 use lunfs_api::transfer::{Ending, Load, MAKING_WAY, TransferStep};
@@ -32,8 +32,6 @@ pub struct Options {
     pub is_forced: bool,
     /// Read damaged data as it is. Its findings travel with the snapshots.
     pub accepts_damage: bool,
-    /// Move a disk although a file beside it, which may need it, cannot be read.
-    pub ignores_unreadable_images: bool,
     /// The caller begins again after a restart of the daemon. It is set if one cancels the job.
     pub makes_way: Option<Arc<AtomicBool>>,
     /// Shows the progress; `None` at the end.
@@ -88,6 +86,8 @@ struct State {
     heeds_guests: bool,
     is_urgent: bool,
     is_cancelled: bool,
+    /// Why the work must end.
+    stopped: Option<String>,
     /// When the bytes so far are paid for.
     next: Instant,
 }
@@ -102,6 +102,7 @@ impl Pace {
             heeds_guests: true,
             is_urgent: false,
             is_cancelled: false,
+            stopped: None,
             next: Instant::now(),
         };
         Pace { rate, state: Mutex::new(state) }
@@ -121,6 +122,9 @@ impl Pace {
         loop {
             let (mut state, now) = (self.state(), Instant::now());
             ensure!(!state.is_cancelled, "the job was cancelled");
+            if let Some(why) = &state.stopped {
+                bail!("{why}");
+            }
             let allowed = state.allowed.filter(|_| state.heeds_guests);
             let rate = self.rate.into_iter().chain(allowed).min().filter(|_| !state.is_urgent);
             let wait = match rate {
@@ -155,6 +159,11 @@ impl Pace {
         let all = &mut self.state().summary.warning;
         let new = warning.filter(|new| all.as_ref().is_none_or(|all| !all.contains(new)));
         *all = all.take().into_iter().chain(new).reduce(|first, new| format!("{first}. {new}"));
+    }
+
+    /// Makes the work fail for this reason.
+    pub(crate) fn stop(&self, why: String) {
+        self.state().stopped = Some(why);
     }
 
     /// Leaves only the limit of the options.

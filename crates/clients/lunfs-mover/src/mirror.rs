@@ -12,6 +12,7 @@ use crate::job::{Disks, Job, Options};
 use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, TEMPORARY, digest, plan};
 use crate::reader::{self, Damage, Difference, Reader, Readers};
+use crate::room::with_provisioning;
 use crate::scrub::Verified;
 use crate::target::{Target, is_blank, state_of};
 use crate::{offload, overlay, scrub, traits};
@@ -168,10 +169,9 @@ impl<'a> Mirror<'a> {
             self.ensure_same_files(last)?;
             self.target.ensure_room(|unit| {
                 let data = readers.space(self.source, &deltas, unit)?;
-                Ok(match wanted.len() {
-                    _ if !self.is_thick || !state.is_empty() => data,
-                    1 => data.max(last.size),
-                    _ => data + if self.was_allocated { last.size } else { 0 },
+                Ok(match self.is_thick && state.is_empty() {
+                    true => with_provisioning(data, last.size, wanted.len(), self.was_allocated),
+                    false => data,
                 })
             })?;
         }

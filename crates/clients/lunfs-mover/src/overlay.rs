@@ -1,5 +1,4 @@
-//! qcow2 images that need other files: a backing file or a data file. They name those by path, so
-//! only a running VM's locks show the need in the state of a disk.
+//! qcow2 images that need other files: a backing file or a data file, which they name by path.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -10,11 +9,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use lunfs_api::ErrorKind;
-use lunfs_api::source::SourceState;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{io_kind_of, refused};
+use lunfs_client::failure::refused;
 use lunfs_sys::text::encode;
-use rustix::fs::OFlags;
 
 /// The start of an image that has those names.
 pub const HEADER: usize = 64 << 10;
@@ -83,7 +80,7 @@ pub fn header_of(file: &File) -> Result<Vec<u8>> {
 }
 
 /// The device and inode number that a path leads to. An image may name anything, such as a URL.
-fn identity(path: &Path) -> Result<Option<(u64, u64)>> {
+pub fn identity(path: &Path) -> Result<Option<(u64, u64)>> {
     use io::ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
     match path.metadata() {
         Ok(found) => Ok(Some((found.dev(), found.ino()))),
@@ -117,88 +114,9 @@ pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result
     Ok(())
 }
 
-/// Fails if an image in the directory of a disk needs it. Files that cannot be read are skipped.
-pub(crate) fn ensure_no_readable_overlay(disk: &Disk) -> Result<()> {
-    refuse_for(disk, find_overlay(disk, &[], true)?)
-}
-
-/// Fails if an image in the directory of a disk needs it, or if a file there cannot be examined.
-/// `on_other_members`: its paths on the other members of its pool, whose images find it there.
-pub fn ensure_no_overlay(disk: &Disk, on_other_members: &[PathBuf]) -> Result<()> {
-    let shown = disk.shown();
-    let unknown = || {
-        format!(
-            "cannot tell whether an image needs {shown}; nothing was done (`disk delete`, `disk \
-             move` and `pool drain` take --force)"
-        )
-    };
-    refuse_for(disk, find_overlay(disk, on_other_members, false).with_context(unknown)?)
-}
-
-fn refuse_for(disk: &Disk, overlay: Option<Disk>) -> Result<()> {
-    let Some(overlay) = overlay else { return Ok(()) };
-    let shown = disk.shown();
-    let why = format!(
-        "{shown} is the backing or data file of {}; nothing was done: delete or rebase that first \
-         (`disk delete` and `disk move` take --force)",
-        overlay.shown()
-    );
-    bail!(refused(ErrorKind::Busy, why))
-}
-
-fn find_overlay(
-    disk: &Disk,
-    on_other_members: &[PathBuf],
-    skips_unreadable: bool,
-) -> Result<Option<Disk>> {
-    // The caller's next step reports a disk that is gone.
-    let Some(own) = identity(&disk.entry())? else { return Ok(None) };
-    let may_be_image = |name: &[u8]| !name.ends_with(b".raw") && !name.ends_with(b".iso");
-    let mut images = disk.siblings(may_be_image)?;
-    for path in on_other_members {
-        images.extend(Disk::named(path)?.siblings(may_be_image)?);
-    }
-    for image in images.into_iter().filter(|image| image.path() != disk.path()) {
-        let names = match needed_by_sibling(&image) {
-            // A move may have replaced it by a link since the listing.
-            Err(error) if is_no_usable_image(&error) || image.entry().is_symlink() => continue,
-            Err(_) if skips_unreadable => continue,
-            names => names.with_context(|| image.shown())?,
-        };
-        for name in names {
-            if identity_beside(disk, &name)? == Some(own) {
-                return Ok(Some(image));
-            }
-        }
-    }
-    Ok(None)
-}
-
-fn needed_by_sibling(image: &Disk) -> Result<Vec<PathBuf>> {
-    // A plain file has no source. After any other error, too, the file is read.
-    let may_wait =
-        || matches!(image.source(), Ok(Some(source)) if source.state != SourceState::Archived);
-    // The header of a raw disk is its guest's, and a read may wait for a source.
-    if image.is_raw()? || may_wait() {
-        return Ok(Vec::new());
-    }
-    needed_by(&image.open(OFlags::RDONLY | OFlags::DIRECT)?)
-}
-
-/// Whether a file was deleted or truncated since the listing, or admits no readers because it is a
-/// replica or part of a transfer.
-fn is_no_usable_image(error: &anyhow::Error) -> bool {
-    use io::ErrorKind::{NotFound, ResourceBusy, StaleNetworkFileHandle, UnexpectedEof};
-    matches!(
-        io_kind_of(error),
-        Some(NotFound | StaleNetworkFileHandle | UnexpectedEof | ResourceBusy)
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use lunfs_harness::Scratch;
-    use rustix::io::Errno;
 
     use super::*;
 
@@ -211,13 +129,5 @@ mod tests {
         }
         std::os::unix::fs::symlink("loop", scratch.path().join("loop")).unwrap();
         assert!(look_up("loop").is_err());
-    }
-
-    #[test]
-    fn an_image_that_cannot_be_read_may_be_an_overlay() {
-        let is_skipped =
-            |errno: Errno| is_no_usable_image(&anyhow::Error::from(errno).context("a"));
-        assert_eq!([Errno::NOENT, Errno::STALE, Errno::BUSY].map(is_skipped), [true; 3]);
-        assert_eq!([Errno::IO, Errno::UCLEAN, Errno::NOTCONN].map(is_skipped), [false; 3]);
     }
 }

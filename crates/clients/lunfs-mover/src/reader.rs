@@ -146,6 +146,22 @@ fn piece(run: Result<ChangedRun>) -> Result<Piece> {
     run.map(|run| Piece { at: run.offset, len: run.length, has_data: run.data })
 }
 
+/// The ranges in which a snapshot, or else the current state, may differ from `base`; without one,
+/// those with data. This opens no version.
+pub(crate) fn differences<'a>(
+    disk: &'a Disk,
+    base: Option<&'a Version>,
+    version: Option<&'a Version>,
+) -> Box<dyn Iterator<Item = Result<Piece>> + 'a> {
+    let Some(base) = base else { return Box::new(mapped(disk, version, 0, |run| run.data)) };
+    let page = move |from| {
+        let (since, snapshot) = (base.name.clone(), version.map(|version| version.name.clone()));
+        let (since_path, path) = (disk.path(), disk.path());
+        disk.call(request::Changes { since_path, since, path, snapshot, from })
+    };
+    Box::new(paged(0, page).map(piece))
+}
+
 /// The runs of all pages from an offset on.
 fn paged<T: Default>(
     from: u64,

@@ -1,7 +1,7 @@
 //! Moves a disk to another volume, also under the clients of its exports (R31).
 //!
 //! `lunfs_rules::relocation` decides the order of the steps. `rounds` executes those up to the
-//! commit, and `finish` the others.
+//! commit, and `finish` the others. `space` watches the source meanwhile.
 //!
 //! Invariants:
 //! - The source commits only if it equals the last snapshot, which the target has durably.
@@ -10,6 +10,7 @@
 mod finish;
 mod link;
 mod rounds;
+mod space;
 
 use std::fs;
 use std::sync::Mutex;
@@ -20,7 +21,7 @@ use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{self, History, Role, RoleKind};
 use lunfs_api::{ErrorKind, Request, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_refused_by, is_reply, refused};
+use lunfs_client::failure::{failure_of, is_refused_by, is_reply, refused};
 use lunfs_format::xattr::PREDECESSOR_XATTR;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
@@ -29,14 +30,19 @@ use lunfs_sys::text::decode;
 
 use self::finish::Finish;
 use self::rounds::Rounds;
+use self::space::{Retreat, SourceWatch};
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, role_for};
-use crate::plan::id_of;
+use crate::plan::{TEMPORARY, id_of};
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
-use crate::{archived, overlay, reader, scrub};
+use crate::{archived, reader, scrub};
 
 pub use self::link::old_name;
+pub use self::space::{estimate, interrupt, is_source_low};
+
+/// Follows the prefix in the names of the snapshots that a move takes, unlike those of a copy.
+const OF_MOVE: &str = "move-";
 
 /// Held while guests wait for this process, which should not exit then.
 pub static SWITCHING: Mutex<()> = Mutex::new(());
@@ -53,15 +59,41 @@ pub struct MoveRequest<'a> {
     pub assume_reconnect: bool,
     /// The old name still finds the disk, as in a pool. Its exports keep their paths.
     pub keeps_name: bool,
+    /// Runs after the checks and before the first change, unless the move has committed.
+    pub begin: &'a dyn Fn() -> Result<()>,
 }
 
 impl MoveRequest<'_> {
     /// Ends or parks the exports for this time. With zero, checks that they could move.
     fn suspend(&self, limit: Duration, parks: bool) -> Result<Vec<Request>> {
-        let (path, limit_ms) = (self.source.path(), limit.as_millis().try_into()?);
-        let assume_reconnect = self.assume_reconnect;
-        self.source.call(request::SuspendExports { path, limit_ms, assume_reconnect, parks })
+        suspend(self.source, limit, self.assume_reconnect, parks)
     }
+}
+
+fn suspend(
+    disk: &Disk,
+    limit: Duration,
+    assume_reconnect: bool,
+    parks: bool,
+) -> Result<Vec<Request>> {
+    let (path, limit_ms) = (disk.path(), limit.as_millis().try_into()?);
+    disk.call(request::SuspendExports { path, limit_ms, assume_reconnect, parks })
+}
+
+/// Fails if the users of a disk, or the space of its volume, refuse its move now. Returns whether
+/// it has exports.
+fn check(source: &Disk, assume_reconnect: bool) -> Result<bool> {
+    let exports = suspend(source, Duration::ZERO, assume_reconnect, true).map_err(advise)?;
+    source.check(Operation::Move)?;
+    SourceWatch::new(source).ensure_spare().map(|()| !exports.is_empty())
+}
+
+/// Fails if a move would be refused now, or at its commit unless a writer ends before that.
+pub fn foresee(source: &Disk, assume_reconnect: bool) -> Result<()> {
+    if check(source, assume_reconnect)? {
+        return Ok(());
+    }
+    source.check(Operation::Start).context("a program uses it without an export")
 }
 
 /// Moves the disk, or finishes that.
@@ -92,24 +124,25 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
         volume_of(source)? != volume_of(to)?,
         "both are on one volume, within which `mv` moves a disk"
     );
-    order.suspend(Duration::ZERO, true).map_err(advise)?;
-    source.check(Operation::Move)?;
+    match check(source, order.assume_reconnect) {
+        Err(error) if failure_of(&error).kind == ErrorKind::NoSpace => {
+            return Err(retreat(error, order));
+        }
+        checked => checked?,
+    };
     if history.role.is_some() || source.source()?.is_some() {
         to.ensure_new_daemon()?;
     }
-    if options.ignores_unreadable_images && !options.is_forced {
-        overlay::ensure_no_readable_overlay(source)?;
-    } else if !options.is_forced {
-        overlay::ensure_no_overlay(source, &[])?;
-    }
+    (order.begin)()?;
     let lineage = source.ensure_lineage()?;
     let partial = to.partial();
     let role = role_for(RoleKind::Incoming, source, &history);
     archived::create_target(source, &partial, &lineage, &role)?;
     target::create(&partial, &lineage, &role)?;
     let job = Job::start(JobKind::Move, &Disks::Writes(&partial, Some(source)), options)?;
-    let done = Target::new(&partial, &job, &lineage).and_then(|target| {
-        let mut mirror = Mirror::new(source, target)?;
+    let _retreat = Retreat::possible();
+    let (done, shortage) = SourceWatch::new(source).during(&job.pace, || {
+        let mut mirror = Mirror::new(source, Target::new(&partial, &job, &lineage)?)?;
         mirror.is_thick = traits::of(source, Scope::Same)?.is_thick;
         reader::sweep(source);
         match history.role {
@@ -124,7 +157,49 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
         job.warn(scrub::publish_damage(&disk.mount));
     }
     let ended = job.end(done, format!("{} has moved to {}", source.shown(), to.shown()));
-    ended.map_err(|error| explain(error, order))
+    ended.map_err(|error| match shortage {
+        Some(why) => retreat(refused(ErrorKind::NoSpace, why), order),
+        None => explain(error, order),
+    })
+}
+
+/// Gives a move up for lack of space on its source, and frees its snapshots there.
+fn retreat(error: anyhow::Error, order: &MoveRequest<'_>) -> anyhow::Error {
+    let MoveRequest { source, to, .. } = *order;
+    let is_ordinary =
+        |history: History| history.role.is_none_or(|role| role.kind != RoleKind::Moved);
+    if !source.history().is_ok_and(is_ordinary) {
+        return explain(error, order);
+    }
+    if to.partial().exists().is_ok_and(|exists| !exists) {
+        return error.context("nothing was done");
+    }
+    match abort(source, to).and_then(|()| merge(source)) {
+        Ok(()) => error.context("the move is given up, and its snapshots are freed"),
+        Err(why) => explain(why.context(error), order),
+    }
+}
+
+/// Deletes the snapshots of all moves of a disk, none of which may be running.
+pub fn free_snapshots(disk: &Disk) -> Result<()> {
+    let is_of_move = |version: &transfer::Version| {
+        let rest = version.name.strip_prefix(TEMPORARY).and_then(|rest| rest.split_once('-'));
+        rest.is_some_and(|(_, rest)| rest.starts_with(OF_MOVE))
+    };
+    let history = disk.history()?;
+    // A disk with a role may be the only copy of what such a snapshot has.
+    if history.role.is_some() || !history.versions.iter().any(is_of_move) {
+        return Ok(());
+    }
+    disk.delete_snapshots(is_of_move).and_then(|()| merge(disk))
+}
+
+/// Returns the space of deleted snapshots now, unless that is left to the host of the guest.
+fn merge(disk: &Disk) -> Result<()> {
+    match traits::run_job(disk, request::StartMerge { path: disk.path() }) {
+        Err(error) if is_refused_by(&error, Condition::WrittenElsewhere) => Ok(()),
+        merged => merged,
+    }
 }
 
 /// The source of the move that has brought a disk, if that is unfinished.

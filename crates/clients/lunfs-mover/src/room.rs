@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{PoisonError, RwLock};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
@@ -43,6 +43,15 @@ pub fn space_of(pieces: impl Iterator<Item = Result<Piece>>, unit: u64) -> Resul
     Ok(units * unit)
 }
 
+/// The space of a thick disk of this size, whose `versions` have this much data. With snapshots it
+/// gets all its space again only if its original `was_allocated`.
+pub(crate) fn with_provisioning(data: u64, size: u64, versions: usize, was_allocated: bool) -> u64 {
+    match versions {
+        1 => data.max(size),
+        _ => data + if was_allocated { size } else { 0 },
+    }
+}
+
 impl Room {
     /// The space on the volume of a disk, which need not exist yet.
     pub fn of(disk: &Disk) -> Result<Room> {
@@ -55,15 +64,28 @@ impl Room {
         Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
     }
 
+    fn margin(volume: &StatVfs) -> u64 {
+        (volume.f_blocks / 100 * MARGIN_PERCENT * volume.f_frsize).min(MARGIN_MAX)
+    }
+
+    /// The bytes that may be taken. The daemon confirms a figure below `wanted`.
+    pub(crate) fn spare(&self, wanted: u64) -> Result<u64> {
+        let volume = self.disk.space()?;
+        let margin = Room::margin(&volume);
+        let spare = |space: StatVfs| (space.f_bavail * space.f_frsize).saturating_sub(margin);
+        Ok(match spare(volume) {
+            enough if wanted <= enough => enough,
+            _ => spare(self.disk.space_for(wanted.saturating_add(margin))?),
+        })
+    }
+
     /// Returns the bytes that may be taken, or fails if they are fewer than these.
     pub fn ensure(&self, bytes: u64) -> Result<u64> {
-        let volume = self.disk.space()?;
-        let margin = (volume.f_blocks / 100 * MARGIN_PERCENT * volume.f_frsize).min(MARGIN_MAX);
-        let spare = |space: StatVfs| (space.f_bavail * space.f_frsize).saturating_sub(margin);
-        let spare = match spare(volume) {
-            enough if bytes <= enough => enough,
-            _ => spare(self.disk.space_for(bytes.saturating_add(margin))?),
-        };
+        let spare = self.spare(bytes)?;
+        if bytes <= spare {
+            return Ok(spare);
+        }
+        let margin = Room::margin(&self.disk.space()?);
         let (needed, shown) = (bytes.div_ceil(1 << 20), self.disk.shown());
         let why = format!(
             "{shown} needs {needed} MiB more, and {} MiB are free, besides {} MiB for the other \
@@ -71,8 +93,7 @@ impl Room {
             spare >> 20,
             margin >> 20
         );
-        ensure!(bytes <= spare, refused(ErrorKind::NoSpace, why));
-        Ok(spare)
+        Err(refused(ErrorKind::NoSpace, why))
     }
 
     /// Runs the write of a piece, unless that could take too much.

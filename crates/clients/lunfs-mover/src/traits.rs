@@ -145,7 +145,7 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
     })
 }
 
-fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> {
+pub(crate) fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> {
     let mut job = disk.call(start)?;
     while !job.has_ended() {
         std::thread::sleep(JOB_POLL);

@@ -10,14 +10,15 @@
 //! | [`verdict`] | which member has a name. No I/O |
 //! | `pool` | a pool and its members |
 //! | `memory` | what this machine has last seen of its pools |
+//! | [`watched`] | the members, for monitoring |
 //! | `survey` | reads the pools from this machine's mounts |
 //! | `lookup` | finds a name |
 //! | [`tree`] | walks and creates directories |
 //! | [`placement`] | the member for a new file |
 //! | [`membership`] | creates pools, and adds and removes members |
-//! | [`resolve`] | the file that an argument means |
+//! | [`resolve`] | the file, directory or volumes that an argument means |
+//! | [`backing`] | the images that need a disk |
 //! | [`series`] | the name that backups know a disk by |
-//! | [`watched`] | the members, for monitoring |
 //! | [`moves`] | moves files between members: drains, balances, and moves by hand |
 //! | [`disks`] | lists, resizes and deletes disks, with the checks that span members |
 //!
@@ -27,6 +28,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod backing;
 pub mod disks;
 mod lookup;
 pub mod membership;

@@ -53,8 +53,9 @@ struct Change {
     others: BTreeMap<String, Mount>,
 }
 
-/// Accepts the name of a new pool.
+/// Accepts the name of a pool, also as `/@NAME`.
 pub fn name(text: &str) -> Result<String> {
+    let text = text.strip_prefix("/@").map_or(text, |name| name.trim_end_matches('/'));
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     ensure!(
         is_plain && text.len() <= NAME_MAX && text.starts_with(|c: char| c.is_alphanumeric()),

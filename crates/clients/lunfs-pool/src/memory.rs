@@ -25,6 +25,8 @@ pub struct Backlog {
     pub pending: usize,
     /// The files that cannot move now.
     pub blocked: usize,
+    /// The media that have moved, and whose originals VMs still read.
+    pub still_read: usize,
 }
 
 fn file_of(id: &str, kind: &str) -> PathBuf {

@@ -149,7 +149,10 @@ impl Pool {
         let (states, shown) = (self.states_of(name)?, encode(self.path(name)));
         let at = match judge(&states) {
             Verdict::At(at) => Some(at),
-            Verdict::Missing => states.iter().position(|state| *state != NameState::Absent),
+            // The original of a moved medium may outlast its name, on a member that drains.
+            Verdict::Missing => states
+                .iter()
+                .position(|state| !matches!(state, NameState::Absent | NameState::Left)),
             Verdict::Unreachable(at) => {
                 let point = encode(&self.members[at].point);
                 bail!(Unresolved::Unreachable(format!("the member {point} does not answer")))

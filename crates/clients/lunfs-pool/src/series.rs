@@ -1,8 +1,8 @@
 //! The names that backups know disks by.
 //!
 //! For a disk of a pool, or one for which a move has left a link, that is the path which its user
-//! or its domain has given. No move changes it, so its series goes on, and stays one group for
-//! restic's retention.
+//! or its domain has given. No move changes it, so its series goes on. All such paths of one file
+//! of a pool have one [`Identity`].
 
 use std::path::{Path, PathBuf};
 
@@ -11,16 +11,58 @@ use lunfs_client::disk::Disk;
 use lunfs_mover::relocate::old_name;
 use lunfs_sys::text::{decode, encode};
 
-use crate::{Located, Named, tree};
+use crate::record::Record;
+use crate::{Located, Named, resolve};
+
+/// A file of a pool, however its path is spelled.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Identity {
+    /// The identity of the pool.
+    pub pool: String,
+    /// `/@POOL/NAME`.
+    pub name: String,
+}
+
+/// The pools that this machine remembers, for names whose files may be gone. It asks no daemon.
+#[derive(Default)]
+pub struct Known(Vec<Record>);
+
+impl Known {
+    /// Reads this machine's memory.
+    pub fn read() -> Known {
+        Known(crate::remembered().into_iter().map(|(record, _)| record).collect())
+    }
+
+    /// The file that a path names, if the pool or the volume at its root satisfies `is_owner`.
+    pub fn identity(&self, path: &str, is_owner: impl Fn(&str) -> bool) -> Option<Identity> {
+        let path = PathBuf::from(decode(path));
+        self.0.iter().find_map(|pool| {
+            let own = PathBuf::from(format!("/@{}", pool.name));
+            let entries = pool.members.iter().chain(&pool.former);
+            let points = entries.map(|entry| (decode(&entry.point).into(), &entry.volume));
+            let mut roots = points.chain([(own.clone(), &pool.id)]);
+            let (root, _) =
+                roots.find(|(root, owner)| path.starts_with(root) && is_owner(owner))?;
+            let name = encode(own.join(path.strip_prefix(root).ok()?));
+            Some(Identity { pool: pool.id.clone(), name })
+        })
+    }
+}
 
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
-    Ok(crate::locate(path)?.map_or_else(|| path.into(), |located| located.path))
+    let path = resolve::name(path);
+    Ok(crate::locate(&path)?.map_or(path, |located| located.path))
 }
 
 /// The disk that a path leads to, and its path in backups.
 pub fn find(path: &Path) -> Result<(Disk, String)> {
+    // Unlike other commands, a backup refuses a duplicate, whose series would mix two disks.
+    let (given, path) = (path, &resolve::name(path));
     let found = crate::locate(path)?;
+    if given != path {
+        resolve::real(given)?;
+    }
     let disk = Disk::find(found.as_ref().map_or(path, |located| &located.path))?;
     let name = match found {
         // Otherwise a link leads out of the pool.
@@ -58,7 +100,8 @@ pub fn owner(path: &str) -> Result<Option<String>> {
 
 /// The path for a new file. A path on an active member stays; otherwise its pool chooses a member.
 pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
-    let Some(Named { pool, root, name }) = named(path)? else { return Ok(path.into()) };
+    let path = resolve::name(path);
+    let Some(Named { pool, root, name }) = named(&path)? else { return Ok(path) };
     let wanted = pool.members.iter().find(|member| member.point == root && !member.is_draining);
     pool.place(&name, size, wanted.map(|member| &*member.volume))
 }
@@ -74,18 +117,6 @@ pub fn is_same(a: &str, b: &str) -> bool {
     };
     let is_link = || Path::new(&decode(a)).canonicalize().is_ok_and(|real| encode(real) == b);
     a == b || is_link() || key(a).is_some_and(|first| Some(first) == key(b))
-}
-
-/// The file that `/@POOL/NAME` leads to, or that directory on each member. Any other path stays.
-pub fn on_members(path: &Path) -> Result<Vec<PathBuf>> {
-    let found = crate::spelled(path).map(|_| crate::locate(path)).transpose()?.flatten();
-    let Some(Located { path: real, named: Named { pool, name, .. }, .. }) = found else {
-        return Ok(vec![path.into()]);
-    };
-    if !tree::is_directory(&real)? {
-        return Ok(vec![real]);
-    }
-    Ok(pool.members_with(&name)?.iter().map(|member| member.point.join(&name)).collect())
 }
 
 #[cfg(test)]

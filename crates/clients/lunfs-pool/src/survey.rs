@@ -15,7 +15,7 @@ use lunfs_sys::text::decode;
 use lunfs_sys::{HostError, Mount, locked};
 
 use crate::record::{self, Entry, FILE, Label, Record};
-use crate::{Member, Pool, memory};
+use crate::{Member, Pool, memory, tree};
 
 /// For the query of the lease, which the daemon answers from memory.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -110,6 +110,28 @@ pub(super) fn is_outside_pools(file: &Path) -> bool {
         && memory::remembered().is_empty()
         && read(&mount).is_ok_and(|volume| volume.label.is_none())
         && file.canonicalize().is_ok_and(|real| real.starts_with(&mount.point))
+}
+
+/// Whether a pool may have a path, by this machine's memory and the volume that contains it.
+pub(super) fn may_be_in_pool(path: &Path) -> bool {
+    let has_label = |mount: Mount| {
+        let path = format!("{}/{FILE}", tree::OWN);
+        let reply = ask(&mount, request::History { path }, LEASE_TIMEOUT);
+        matches!(reply, Ok(Err(error)) if error.is_reply(&ErrorKind::NotADisk))
+    };
+    !memory::remembered().is_empty()
+        || control::containing_mount(path).is_ok_and(|mount| mount.is_some_and(has_label))
+}
+
+/// Each volume that this machine has mounted whole and writable, and whose daemon answers. It need
+/// not be in a pool.
+pub(super) fn writable_volumes() -> Result<Vec<Member>> {
+    let Survey(answers) = Survey::take()?;
+    let member = |(mount, answer): (Mount, Result<Volume, String>)| {
+        let volume = answer.ok().filter(|_| !mount.is_read_only())?.identity;
+        Some(Member { volume, point: mount.point.clone(), is_draining: false, reached: Ok(mount) })
+    };
+    Ok(answers.into_iter().filter_map(member).collect())
 }
 
 /// The pools that this machine knows, by name.

@@ -1,6 +1,7 @@
 //! The roles of disks, and writes that the array makes.
 
 use lunfs_core::env::Offload;
+use lunfs_core::range_lock::{ImagePart, ImageUse};
 use lunfs_core::{DiskVersion, FileId, Kind, Volume};
 use lunfs_format::Timestamp;
 use lunfs_format::xattr::OFFLOAD_XATTR;
@@ -122,6 +123,28 @@ fn a_disk_that_the_array_may_copy_into_is_not_deleted() {
         );
         a.files.set_flag(d, OFFLOAD_XATTR, false).await.expect("no mark");
         b.dirs.unlink(root, b"d").await.expect("it is deleted");
+    });
+}
+
+#[test]
+fn a_move_renames_a_plain_file_under_its_exports_but_no_disk() {
+    on_a_disk(async |a, b, disk| {
+        let plain = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        let part = ImagePart::FILE_EXPORT;
+        let export = ImageUse { export: 1, pid: 7, writes: false, shared: false, part };
+        for file in [plain, disk] {
+            b.file_locks.lock_image(file, &export).await.expect("export");
+        }
+        assert!(a.dirs.rename_uncached(a.root(), b"f", b"new").await.is_err());
+        assert!(
+            a.dirs
+                .rename_original(a.root(), b"d", b"new")
+                .await
+                .is_err_and(|e| e.refusal.is_some())
+        );
+        assert!(a.dirs.rename_original(a.root(), b"f", b"d").await.is_err(), "that is taken");
+        a.dirs.rename_original(a.root(), b"f", b"new").await.expect("rename");
+        assert_eq!(b.dirs.lookup(b.root(), b"new").await.expect("lookup").id, plain);
     });
 }
 

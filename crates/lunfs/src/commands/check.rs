@@ -20,6 +20,7 @@ use lunfs_format::{BLOCK, BlockNo, SlotNo};
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Presence, identity};
+use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::progress::Progress;
 use lunfs_terminal::size::Size;
@@ -172,7 +173,7 @@ fn could_not_run(options: &Options, error: &anyhow::Error) -> CouldNotRun {
 }
 
 fn execute(options: &Options) -> Result<Option<Summary>> {
-    let source = match Location::of(&options.path)? {
+    let source = match Location::of(&resolve::point(&options.path)?)? {
         Location::Source(source) => source,
         Location::Mount(mount) if options.repair || options.undo.is_some() => bail!(
             "{} is a mount; unmount it everywhere, then repair {}; nothing was changed",

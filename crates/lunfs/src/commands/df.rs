@@ -7,15 +7,16 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
-use lunfs_client::{control, location};
+use lunfs_client::location;
 use lunfs_format::BLOCK;
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point [default: all mounts of this machine]
+    /// Mount point, or /@POOL [default: all mounts of this machine]
     dir: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
@@ -63,16 +64,13 @@ record! {
 
 /// Prints a line for each mount.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mounts = match &options.dir {
-        Some(dir) => vec![location::mount_around(dir)?],
-        None => control::lunfs_mounts()?,
-    };
+    let Mounts { found: mounts, is_complete, is_single } = resolve::mounts(options.dir.as_deref())?;
     let mut rows = Vec::new();
-    let mut code = ExitCode::SUCCESS;
+    let mut code = if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     for mount in &mounts {
         match location::call(mount, request::Info) {
             Ok(info) => rows.push(row(info)),
-            Err(e) if options.dir.is_some() => return Err(e),
+            Err(e) if is_single => return Err(e),
             // A dead or hung mount must not hide the others.
             Err(e) => {
                 errln!("{e:#}");

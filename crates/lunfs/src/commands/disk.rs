@@ -221,9 +221,10 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
 
 fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     // The directory entry gets a new inode, so a symlink is not followed.
-    let (mount, path) = resolve::name_on_mount(file)?;
+    let real = &resolve::entry(file)?;
+    let (mount, path) = resolve::name_on_mount(real)?;
     let shown = shown(file);
-    let metadata = std::fs::symlink_metadata(file);
+    let metadata = std::fs::symlink_metadata(real);
     let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;
     ensure!(metadata.is_file(), "{shown} is not a regular file; nothing was done");
     checked_size(metadata.len())?;

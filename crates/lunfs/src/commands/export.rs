@@ -173,6 +173,7 @@ impl Single {
             Single::File { at: None, export, .. } => {
                 let DiskAt { disk, snapshot } = &export.path;
                 let mut at = std::ffi::OsString::from(FILE_EXPORTS);
+                let disk = &resolve::name(disk);
                 at.push(std::path::absolute(disk).unwrap_or_else(|_| Path::new("/").join(disk)));
                 at.push(snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default());
                 at.into()

@@ -8,7 +8,8 @@ use clap::Args;
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{record, request};
 use lunfs_client::failure::CouldNotRun;
-use lunfs_client::{control, location};
+use lunfs_client::location;
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::{self, errln, outln};
@@ -42,16 +43,13 @@ record! {
 
 /// Prints a line for each export.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mounts = match &options.dir {
-        Some(dir) => vec![location::mount_around(dir)?],
-        None => control::lunfs_mounts()?,
-    };
+    let Mounts { found: mounts, is_complete, is_single } = resolve::mounts(options.dir.as_deref())?;
     let mut exports = Vec::new();
-    let mut status = ExitCode::SUCCESS;
+    let mut status = if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     for mount in &mounts {
         match served_by(mount) {
             Ok(found) => exports.extend(found),
-            Err(e) if options.dir.is_some() => return Err(e),
+            Err(e) if is_single => return Err(e),
             // A dead or hung mount must not hide the others.
             Err(e) => {
                 errln!("{e:#}");

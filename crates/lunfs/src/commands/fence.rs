@@ -9,6 +9,7 @@ use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
 use lunfs_client::{control, location};
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, outln};
 
@@ -42,7 +43,7 @@ record! {
 /// Returns when the host can no longer write and its journal is replayed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mount = match &options.dir {
-        Some(dir) => location::mount_around(dir)?,
+        Some(dir) => resolve::mount(dir)?,
         None => only_mount()?,
     };
     let reply = location::call(

@@ -15,6 +15,7 @@ use lunfs_client::location::{self, shown};
 use lunfs_client::volume;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -65,9 +66,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 fn grow(options: &Options) -> Result<Grown> {
     let size = options.size.map(|Size(size)| size);
-    let Some(mount) = volume::mount_of(&options.path)? else {
-        extend_image(&options.path, size)?;
-        let (changed, properties) = unmounted::change(&options.path, async |env, identity| {
+    let path = &resolve::point(&options.path)?;
+    let Some(mount) = volume::mount_of(path)? else {
+        extend_image(path, size)?;
+        let (changed, properties) = unmounted::change(path, async |env, identity| {
             grow_unmounted(env, size, identity, options.others_are_gone).await
         })?;
         return Ok(Grown { changed, properties });

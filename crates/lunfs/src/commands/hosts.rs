@@ -12,6 +12,7 @@ use lunfs_client::location::{self, Location};
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
+use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, or_dash, outln};
 
 use crate::source::reader::{Reader, Slot};
@@ -54,7 +55,7 @@ record! {
 /// Prints a line for each slot that is in use.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let (hosts, Overview { properties, fence, reservation, .. }) =
-        match Location::of(&options.path)? {
+        match Location::of(&resolve::point(&options.path)?)? {
             Location::Source(source) => of_source(&source)?,
             Location::Mount(mount) => {
                 (location::call(&mount, request::Hosts)?, location::current_info(&mount)?)

@@ -20,6 +20,7 @@ use lunfs_import::vm::choice::choose;
 use lunfs_import::vm::inspect::Inspected;
 use lunfs_import::vm::layout::{Choices, Layout};
 use lunfs_mover::job::Pace;
+use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
@@ -148,7 +149,7 @@ fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
     }
     let inspect = |found| Inspected::of(origins, found, options.source_is_frozen);
     match (&options.to, &chosen?[..]) {
-        (Some(to), [found]) => import(options, &inspect(found), to),
+        (Some(to), [found]) => import(options, &inspect(found), &resolve::name(to)),
         (Some(_), several) => {
             let shown = |found: &&Found| {
                 format!("{:?} ({})", found.vm.name, origins.sources.shown(&found.at))

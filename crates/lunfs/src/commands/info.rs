@@ -15,6 +15,7 @@ use lunfs_client::location::{self, Location};
 use lunfs_format::BLOCK;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, outln};
@@ -65,7 +66,7 @@ record! {
 
 /// Prints the properties.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let info = match Location::of(&options.path)? {
+    let info = match Location::of(&resolve::point(&options.path)?)? {
         Location::Source(source) => of_source(&source)?,
         Location::Mount(mount) => of_mount(&mount)?,
     };

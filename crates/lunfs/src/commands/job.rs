@@ -10,7 +10,8 @@ use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_client::background::{self, Saved};
 use lunfs_client::failure::{CouldNotRun, is_reply};
-use lunfs_client::{control, job, location};
+use lunfs_client::{job, location};
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::now_ms;
 use lunfs_sys::run::jobs::saved_jobs;
 use lunfs_sys::text::encode;
@@ -115,23 +116,21 @@ fn report(job: &Job, wanted: &JobState, json: bool) -> ExitCode {
 }
 
 fn list(List { dir, json }: &List) -> Result<ExitCode> {
-    let mounts = match dir {
-        Some(dir) => vec![location::mount_around(dir)?],
-        None => control::lunfs_mounts()?,
-    };
+    let Mounts { found: mounts, is_complete, is_single } = resolve::mounts(dir.as_deref())?;
     let mut workers = background::list();
     if dir.is_some() {
-        let point = encode(location::whole_mount(&mounts[0]).point);
-        workers.retain(|worker| worker.mountpoints.contains(&point));
+        let points =
+            Vec::from_iter(mounts.iter().map(|mount| encode(location::whole_mount(mount).point)));
+        workers.retain(|worker| worker.mountpoints.iter().any(|point| points.contains(point)));
     }
     let mut jobs = Vec::from_iter(workers.iter().map(|worker| worker.job.clone()));
-    let mut status = ExitCode::SUCCESS;
+    let mut status = if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     for mount in mounts {
         match location::call(&mount, request::Jobs) {
             Ok(found) => jobs.extend(found),
             // An older daemon has none.
             Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {}
-            Err(e) if dir.is_some() && e.is::<CouldNotRun>() => return Err(e),
+            Err(e) if is_single && e.is::<CouldNotRun>() => return Err(e),
             // A dead or hung mount must hide neither its own jobs nor those of others.
             Err(e) => {
                 errln!("{e:#}");

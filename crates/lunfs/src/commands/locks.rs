@@ -8,6 +8,7 @@ use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
 use lunfs_client::location;
+use lunfs_pool::resolve;
 use lunfs_rules::ha::lock::{Mode, Presence};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -57,7 +58,7 @@ record! {
 
 /// Prints the host's locks, then the byte-range locks.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mount = location::mount_around(&options.dir)?;
+    let mount = resolve::mount(&options.dir)?;
     let path = options.path.as_deref().map(|path| volume_path(path, &mount)).transpose()?;
     let locks = location::call(&mount, request::Locks { path: path.clone() })?;
     let lists_names = path.is_none() && rustix::process::geteuid().is_root();
@@ -121,7 +122,8 @@ fn named_locks(dir: &Path) -> Result<Vec<NamedLock>> {
     Ok(rows)
 }
 
-/// Accepts an ordinary path or one relative to the mount point.
+/// Accepts any name of a file, or a path relative to the mount point.
 fn volume_path(path: &Path, mount: &Mount) -> Result<String> {
+    let path = &resolve::point(path)?;
     location::path_on(mount, path).or_else(|_| Ok(encode(path)))
 }

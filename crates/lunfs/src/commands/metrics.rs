@@ -16,6 +16,7 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor;
+use lunfs_pool::resolve;
 use lunfs_sys::locked;
 use lunfs_terminal::out::{self, outln};
 
@@ -128,7 +129,7 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> R
 
 /// Asks all daemons at once, so that hung ones do not add up.
 fn collect(options: &Options) -> Result<Vec<Family>> {
-    let targets = monitor::targets(&options.dirs)?;
+    let targets = monitor::targets(&resolve::watched_points(&options.dirs))?;
     let statuses: Option<Vec<_>> = std::thread::scope(|scope| {
         let threads: Vec<_> =
             targets.iter().map(|target| scope.spawn(|| target.status(None))).collect();

@@ -39,11 +39,12 @@ enum Command {
     Locate(Locate),
     /// Choose the member for a new file, create its directory there, and print its path
     Place(Place),
-    /// Move all files off members, also under running VMs, and give those no new ones
+    /// Move the files of VMs off members, also under running VMs, and give those no new ones
     Drain(moves::Drain),
     /// Even out the used space of the members, also under running VMs
     Balance(moves::Balance),
-    /// Make this machine's share of the planned moves; lunfs-pool.timer runs this every minute
+    /// Make this machine's share of the planned moves, and end those of killed commands;
+    /// lunfs-pool.timer runs this every minute
     Work(moves::Work),
     /// Take drained or lost members out of their pool
     Remove(Remove),
@@ -147,7 +148,7 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
         }
         Command::List(options) => list::run(options),
         Command::Locate(Locate { name, json }) => {
-            let found = lunfs_pool::locate(name)?.with_context(|| outside(name))?;
+            let found = resolve::locate(name)?.with_context(|| outside(name))?;
             print(&found.named, &found.path, found.unfinished.is_some(), *json)
         }
         Command::Place(options) => place(options),
@@ -159,7 +160,7 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
 
 /// The mount points, which need not have mounts.
 fn points(dirs: &[PathBuf]) -> Result<Vec<PathBuf>> {
-    let point = |dir: &PathBuf| match control::mount_at(dir)? {
+    let point = |dir: &PathBuf| match control::mount_at(&resolve::point(dir)?)? {
         Some(mount) => Ok(mount.point),
         None => Ok(std::path::absolute(dir)?.components().collect()),
     };
@@ -173,10 +174,9 @@ fn outside(path: &Path) -> String {
 fn place(
     Place { file: Locate { name, json }, size: Size(size), beside }: &Place,
 ) -> Result<ExitCode> {
-    let named = lunfs_pool::named(name)?.with_context(|| outside(name))?;
-    let volume = |file: &PathBuf| {
-        anyhow::Ok(lunfs_pool::locate(file)?.with_context(|| outside(file))?.volume)
-    };
+    let named = lunfs_pool::named(&resolve::name(name))?.with_context(|| outside(name))?;
+    let volume =
+        |file: &PathBuf| anyhow::Ok(resolve::locate(file)?.with_context(|| outside(file))?.volume);
     let wanted = beside.as_ref().map(volume).transpose()?;
     let path = named.pool.place(&named.name, *size, wanted.as_deref())?;
     lunfs_client::disk::Disk::named(&path)?.ensure_free()?;

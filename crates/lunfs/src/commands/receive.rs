@@ -47,7 +47,7 @@ pub struct Options {
 pub fn run(
     Options { disk, state, promote, new_source, force, rate, waiting, json }: &Options,
 ) -> Result<ExitCode> {
-    let disk = Disk::named(&resolve::place(disk, 0)?)?;
+    let disk = Disk::named(&resolve::replica(disk)?)?;
     if *state {
         outln!("{}", receive::state(&disk)?);
         return Ok(ExitCode::SUCCESS);

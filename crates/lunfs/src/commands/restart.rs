@@ -16,7 +16,7 @@ use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
 use lunfs_host::daemon::seal;
-use lunfs_pool::resolve;
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::{self, errln, outln};
@@ -64,12 +64,9 @@ record! {
 /// Restarts one daemon after the other. A refusal does not affect the rest. A failure of the new
 /// daemon ends the command, since the same program would fail on the other mounts too.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mounts = match &options.dir {
-        Some(dir) => vec![location::mount_around(dir)?],
-        None => control::lunfs_mounts()?,
-    };
+    let Mounts { found: mounts, is_complete, is_single } = resolve::mounts(options.dir.as_deref())?;
     let mut restarted = Vec::new();
-    let mut status = ExitCode::SUCCESS;
+    let mut status = if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     for mount in &mounts {
         let point = mount.point.display();
         let left = end_daemon(mount, options);
@@ -90,7 +87,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
                 }
                 restarted.push(Row { mountpoint: encode(&mount.point), pid: info.pid });
             }
-            Err(error) if options.dir.is_some() => return Err(error),
+            Err(error) if is_single => return Err(error),
             Err(error) => {
                 errln!("{point}: {error:#}");
                 status = ExitCode::FAILURE;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_api::scrub::Summary;
@@ -14,11 +14,12 @@ use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::failure_of;
 use lunfs_client::location::shown;
-use lunfs_client::{control, runtime};
+use lunfs_client::runtime;
 use lunfs_core::Kind;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_mover::job;
 use lunfs_mover::scrub::{Coverage, Scrub};
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::{Mount, now_ms};
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
@@ -29,7 +30,7 @@ use crate::commands::transfer;
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point
+    /// Mount point, or /@POOL for each member
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     dir: Option<PathBuf>,
     /// Scrub each writable mount of this machine, unless another host is doing that
@@ -71,29 +72,28 @@ record! {
 
 /// Exit code 0: no damage is known. 1: there is some, or the scrub has failed.
 pub fn run(options: &Options) -> Result<ExitCode> {
+    let Mounts { found, is_complete, is_single } = resolve::whole_mounts(options.dir.as_deref())?;
+    if !is_single {
+        options.waiting.ensure_plain(options.json)?;
+    }
     if let Some(code) = options.waiting.detach(JobKind::Scrub, options.json)? {
         return Ok(code);
     }
     let mover = transfer::options(options.rate, "the next scrub resumes")?;
     let mover = job::Options { makes_way: Some(Default::default()), ..mover };
-    let is_sound = match &options.dir {
-        Some(dir) => {
-            let mount = control::mount_at(dir)?;
-            let mount =
-                mount.with_context(|| format!("{} is not a lunfs mount point", shown(dir)))?;
-            one(Scrub::open(&mount)?, &mount, options, &mover)?
-        }
-        None => all(options, &mover)?,
+    let is_sound = match is_single {
+        true => one(Scrub::open(&found[0])?, &found[0], options, &mover)?,
+        false => all(&found, options, &mover)? && is_complete,
     };
     Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn all(options: &Options, mover: &job::Options) -> Result<bool> {
+fn all(mounts: &[Mount], options: &Options, mover: &job::Options) -> Result<bool> {
     let is_recent = |began| options.older_than.map(time::ms) > Some(now_ms().abs_diff(began));
     let mut is_sound = true;
-    for mount in control::lunfs_mounts()?.iter().filter(|mount| !mount.is_read_only()) {
+    for mount in mounts.iter().filter(|mount| !mount.is_read_only()) {
         let result = match Scrub::open(mount) {
-            Err(error) if failure_of(&error).kind == ErrorKind::Busy => continue,
+            Err(error) if options.all && failure_of(&error).kind == ErrorKind::Busy => continue,
             Ok(scrub) if scrub.summary.scrubbed_ms.is_some_and(is_recent) => continue,
             scrub => scrub.and_then(|scrub| one(scrub, mount, options, mover)),
         };

@@ -78,7 +78,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     };
     if let Some(path) = output {
         let options = mover("delete the file that ends in .partial")?;
-        let path = std::path::absolute(path)?;
+        let path = std::path::absolute(resolve::place(path, 0)?)?;
         let write = |file: &File| send(&order, BufWriter::with_capacity(BUFFER, file), &options);
         report(encode(&path), "is written", *json, || new_file::create(&path, write))?;
         return Ok(ExitCode::SUCCESS);

@@ -7,15 +7,15 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use lunfs_api::record;
 use lunfs_api::reply::{ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
-use lunfs_api::{ErrorKind, record};
 use lunfs_cli::name::SnapshotAt;
-use lunfs_client::failure::{CouldNotRun, is_reply};
+use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location;
 use lunfs_mover::prune::by_age;
 use lunfs_pool::disks::{delete, list};
-use lunfs_pool::resolve;
+use lunfs_pool::resolve::{self, Directory, Target};
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
@@ -228,11 +228,9 @@ fn delete(Several { snapshots, json }: &Several, force: bool) -> Result<ExitCode
 }
 
 fn print_all(List { path, json }: &List) -> Result<ExitCode> {
-    let snapshots = match list::describe(path, true) {
-        Err(e) if is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {
-            return print_directory(path, *json);
-        }
-        disk => disk?.snapshots,
+    let snapshots = match resolve::target(path)? {
+        Target::Directory(dir) => return print_directory(&dir, *json),
+        Target::File(disk) => list::describe(&disk, true)?.snapshots,
     };
     match json {
         true => out::json(Listing { snapshots: rows(&location::absolute(path), snapshots) }),
@@ -241,8 +239,8 @@ fn print_all(List { path, json }: &List) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_directory(dir: &Path, json: bool) -> Result<ExitCode> {
-    let list::Listing { disks, mut is_complete } = list::find_all(Some(dir), true)?;
+fn print_directory(dir: &Directory, json: bool) -> Result<ExitCode> {
+    let list::Listing { disks, mut is_complete } = list::below(dir, true)?;
     let mut all = Vec::new();
     for disk in &disks {
         match list::snapshots_of(disk) {

@@ -27,7 +27,7 @@ use lunfs_terminal::time;
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point [default: all mounts of this machine, and those in /etc/fstab]
+    /// Mount point, or /@POOL [default: all mounts of this machine, and those in /etc/fstab]
     dir: Option<PathBuf>,
     /// How long a daemon may take to answer
     #[arg(long, value_name = "TIME", default_value = "9s", value_parser = time::within(1..=3600))]
@@ -205,6 +205,10 @@ fn pool_line(point: &str, members: &[Watched]) -> Option<String> {
     text.extend(own.is_draining.then_some("; this one is draining"));
     text.extend(
         (own.backlog.pending > 0).then(|| format!("; files to move: {}", own.backlog.pending)),
+    );
+    let still_read = own.backlog.still_read;
+    text.extend(
+        (still_read > 0).then(|| format!("; moved media that VMs still read here: {still_read}")),
     );
     Some(text)
 }

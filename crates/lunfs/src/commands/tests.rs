@@ -2,10 +2,12 @@
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, Command, CommandFactory as _, Parser as _};
 use lunfs_cli::help;
+use lunfs_cli::name::{DiskAt, SnapshotAt};
 use lunfs_terminal::size::{Change, Size};
 
 use super::Arguments;
@@ -118,6 +120,24 @@ fn plain_numbers_are_neither_times_nor_sizes() {
         let kinds = [is::<u16>, is::<u32>, is::<u64>, is::<usize>, is::<i32>, is::<i64>, is::<f64>];
         let is_number = kinds.iter().any(|is| is(argument));
         assert!(!is_number || counts.split(' ').any(|id| argument.get_id() == id), "{name}");
+    }
+}
+
+/// The tests of pools run each row of that table with each spelling of a path.
+#[test]
+fn every_path_has_a_row_in_the_table_of_spellings() {
+    let table = include_str!("../../tests/pools/arguments.txt");
+    let rows = table.lines().filter(|row| !row.is_empty() && !row.starts_with('#'));
+    let listed = BTreeSet::from_iter(rows.filter_map(|row| row.split(" # ").next()));
+    let is_path = |argument: &Arg| {
+        [is::<PathBuf>, is::<DiskAt>, is::<SnapshotAt>].iter().any(|is| is(argument))
+    };
+    let all = arguments();
+    let missing =
+        all.iter().filter(|(name, argument)| is_path(argument) && !listed.contains(&**name));
+    assert_eq!(Vec::from_iter(missing.map(|(name, _)| name)), [""; 0]);
+    for row in listed {
+        assert!(all.iter().any(|(name, _)| name == row), "{row} is no argument");
     }
 }
 

@@ -7,7 +7,7 @@ use lunfs_api::record;
 use lunfs_cli::transfer::Rate;
 use lunfs_client::runtime;
 use lunfs_mover::job::{Options, Summary};
-use lunfs_mover::relocate::SWITCHING;
+use lunfs_mover::relocate::{self, SWITCHING};
 use lunfs_sys::Signals;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
@@ -40,11 +40,18 @@ record! {
 pub fn options(rate: Rate, left: &'static str) -> Result<Options> {
     // Every step is safe against a kill.
     runtime::on_signals(Signals::listen_without_hang_up, move || {
+        relocate::interrupt();
         let _no_guest_waits = SWITCHING.lock();
         errln!("interrupted by a signal; {left}");
         std::process::exit(1);
     })?;
     Ok(rate.options())
+}
+
+/// Like [`options`], for moves. They go on when their terminal is lost.
+pub fn options_of_moves(rate: Rate, left: &'static str) -> Result<Options> {
+    runtime::on_reload(|| {})?;
+    options(rate, left)
 }
 
 /// Runs a transfer, and prints its result after the path of its target and `what`.

@@ -3,19 +3,20 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
+use lunfs_client::job;
 use lunfs_client::location::{self, shown};
-use lunfs_client::{control, job};
+use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
-    /// Mount point
+    /// Mount point, or /@POOL for each member
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     dir: Option<PathBuf>,
     /// Trim each writable mount of this machine whose storage takes space back, unless it has the
@@ -31,14 +32,13 @@ pub struct Options {
 
 /// Starts the job, and waits for it.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    if let Some(dir) = &options.dir {
-        let Some(mount) = control::mount_at(dir)? else {
-            bail!("{} is not a lunfs mount point", shown(dir));
-        };
-        return trim(&mount, options).map(|()| ExitCode::SUCCESS);
+    let Mounts { found, is_complete, is_single } = resolve::whole_mounts(options.dir.as_deref())?;
+    if is_single {
+        return trim(&found[0], options).map(|()| ExitCode::SUCCESS);
     }
-    let mut code = ExitCode::SUCCESS;
-    for mount in control::lunfs_mounts()?.iter().filter(|mount| !mount.is_read_only()) {
+    options.waiting.ensure_plain(options.json)?;
+    let mut code = if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    for mount in found.iter().filter(|mount| !mount.is_read_only()) {
         let trimmed =
             location::call(mount, request::Info).and_then(|info| match info.mount.unmap_unit {
                 Some(_) => trim(mount, options),

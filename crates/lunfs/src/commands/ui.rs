@@ -20,6 +20,7 @@ use lunfs_api::watch::{Cursor, Status};
 use lunfs_client::backups;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor::{self, Failure, Target};
+use lunfs_pool::resolve;
 use lunfs_pool::watched::{self, Watched};
 use lunfs_sys::random_bytes;
 use lunfs_sys::text::{encode, hex, printable};
@@ -175,7 +176,9 @@ fn respond(request: &Request<'_>, token: &str, dirs: &[PathBuf]) -> Response {
     if !is_same_secret(given, token) {
         return Response::error("403 Forbidden", "this needs the token of `lunfs ui`");
     }
-    match monitor::targets(dirs).and_then(|targets| answer(request, &targets)) {
+    match monitor::targets(&resolve::watched_points(dirs))
+        .and_then(|targets| answer(request, &targets))
+    {
         Ok(mut value) => {
             make_printable(&mut value);
             Response::ok("application/json", value.to_string())

@@ -97,6 +97,10 @@ fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
 
 /// Resolves a file or a snapshot as `export` does, or else by its name: it may have been deleted.
 fn of_file(target: &Path) -> Result<Option<(Mount, String)>> {
+    // The path of a file export that has ended must not stand for the other exports of its disk.
+    if resolve::name(target) != target {
+        return Ok(None);
+    }
     let of_snapshot = || {
         let DiskAt { disk, snapshot } = target.to_str()?.parse().ok()?;
         let (mount, path) = resolve::file(&disk).ok()?;

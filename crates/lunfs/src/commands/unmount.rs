@@ -13,6 +13,7 @@ use lunfs_api::{record, request};
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
+use lunfs_pool::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -54,7 +55,7 @@ record! {
 
 /// Unmounts; a mount whose daemon is dead is removed from the kernel.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let mount = select_mount(&options.dir)?;
+    let mount = select_mount(&resolve::point(&options.dir)?)?;
     // If the device stalls, the probe of a live mount blocks, and keeps that mount busy.
     let is_dead = || (options.force || !force::has_listener(&mount)) && force::is_dead(&mount);
     if is_dead() {

@@ -10,6 +10,7 @@ use lunfs_api::request;
 use lunfs_client::location::shown;
 use lunfs_client::volume;
 use lunfs_core::upgrade_unmounted;
+use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, outln};
 
 use crate::source::unmounted;
@@ -32,7 +33,7 @@ pub struct Options {
 /// Upgrades the volume unless it is up to date. It can be repeated after an interruption.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let shown = shown(&options.path);
-    let upgraded = match volume::mount_of(&options.path)? {
+    let upgraded = match volume::mount_of(&resolve::point(&options.path)?)? {
         Some(mount) => volume::change(&mount, request::Upgrade),
         None => unmounted(options),
     };
@@ -49,8 +50,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn unmounted(options: &Options) -> Result<Upgraded> {
-    let (changed, properties) = unmounted::change(&options.path, async |env, identity| {
-        upgrade_unmounted(env, identity, options.others_are_gone).await
-    })?;
+    let (changed, properties) =
+        unmounted::change(&resolve::point(&options.path)?, async |env, identity| {
+            upgrade_unmounted(env, identity, options.others_are_gone).await
+        })?;
     Ok(Upgraded { changed, properties })
 }

@@ -25,11 +25,11 @@ fn a_drain_takes_disks_plain_files_links_and_directories_along() {
         lunfs disk mark a/vm; qemu-img create -f qcow2 -F qcow2 -b ../base/b.qcow2 a/vm/a.qcow2
         chown -hR 7:8 a/vm; chmod 4711 a/vm/odd; lunfs pool create p a b");
     let before = one.ok(&format!("cd a; {DESCRIBE}; lunfs disk serial vm/odd"));
-    let plan = one.json("pool drain a --dry-run")["pending"].take();
+    let plan = one.json("pool drain a --include a/vm --dry-run")["pending"].take();
     let clone = plan.as_array().unwrap().iter().find(|row| row["name"] == "/@p/vm/clone").unwrap();
     assert!(clone["growth"].as_u64() >= Some(4 << 20), "{plan}");
     assert_eq!(one.members() + &one.ok("ls b"), "a:active b:active");
-    assert_eq!(one.json("pool drain a")["moved"].as_array().unwrap().len(), 8);
+    assert_eq!(one.json("pool drain a --include a/vm")["moved"].as_array().unwrap().len(), 8);
     assert_eq!(one.ok(&format!("cd b; {DESCRIBE}; lunfs disk serial vm/odd")), before);
     assert_eq!(one.json("disk info b/vm/d")["snapshots"][0]["name"], "s");
     assert_eq!(one.json("disk mark b/vm --show")["marked"], true);
@@ -54,7 +54,7 @@ fn what_cannot_move_is_listed_and_stays_whole() {
     locked.lock_shared().unwrap();
     let before = one.ok("files");
     for machine in [&two, &one] {
-        let said = machine.ok("! lunfs pool drain a");
+        let said = machine.ok("! lunfs pool drain a --include a");
         for (name, why) in [
             ("pipe", "delete it"),
             ("h1", "several names"),
@@ -74,7 +74,7 @@ fn what_cannot_move_is_listed_and_stays_whole() {
     one.ok("lunfs metrics | grep '^lunfs_member_moves_blocked.*/a\",pool=\"p\"} 8$'");
     open.write_all_at(b"2", 0).unwrap();
     drop((open, locked));
-    two.ok("rm a/pipe a/h2 b/twice b/top.qcow2; ! lunfs pool drain a");
+    two.ok("rm a/pipe a/h2 b/twice b/top.qcow2; ! lunfs pool drain a --include a");
     two.refused("[ $(cat b/open) = 2 ]; lunfs pool remove a", "ha move-records");
     one.ok("lunfs ha remove --volume a w; lunfs pool drain a; lunfs unmount b");
     assert!(problems(&fixture, "a").contains(&"member_missing".into()));
@@ -85,13 +85,16 @@ fn a_plain_file_that_is_written_during_its_copy_keeps_that_write() {
     let fixture = images("written");
     let [one, two] = Machine::pair(&fixture);
     one.ok("dd if=/dev/urandom bs=1M count=6 >a/f; cp -p a/f expected; lunfs pool create p a b");
-    let mut drain =
-        one.shell("lunfs pool drain a --rate 1M").stdout(Stdio::null()).spawn().unwrap();
+    let mut drain = one
+        .shell("lunfs pool drain a --include a --rate 1M")
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
     wait_until("a part is copied", || one.ok("du -m b/f.lunfs-arriving | cut -c1").as_str() >= "2");
     // Neither its size nor its time tells.
     two.ok("head -c 6M /dev/urandom >new; cat new 1<>a/f; touch -r expected a/f");
     assert_eq!((drain.wait().unwrap().code(), &*one.ok("files")), (Some(1), "a/f"));
-    one.ok("lunfs pool drain a; cmp new b/f");
+    one.ok("lunfs pool drain a --include a; cmp new b/f");
 }
 
 #[test_needs(fuse)]
@@ -130,7 +133,7 @@ fn a_full_member_gets_nothing_and_holds_up_no_other() {
     one.ok("lunfs disk create /@p/filler-2 --size 1M; lunfs pool drain b");
     one.ok("truncate -s 190M a/filler");
     wait_until("space is free", || one.ok("stat -f -c %a a") != "0");
-    one.ok("lunfs pool drain a");
+    one.ok("lunfs pool drain a --include a");
     assert_eq!(one.ok("files"), "c/d c/filler c/filler-2");
 }
 
@@ -145,26 +148,6 @@ fn a_balance_moves_whole_vms_once() {
     assert_eq!(two.json("pool balance p")["moved"].as_array().unwrap().len(), 2);
     assert_eq!(one.ok("lunfs pool balance p"), "nothing is left to move");
     assert_eq!(one.ok("files"), "a/x/d a/x/e b/y/d b/y/e");
-}
-
-#[test_needs(fuse, restic)]
-fn a_series_of_backups_goes_on_incrementally_after_its_member_has_left() {
-    let fixture = images("backup");
-    let one = Machine::first(&fixture);
-    one.ok("new a/d 40; lunfs backup init; lunfs backup create a/d; lunfs pool create p a b
-        lunfs backup create /@p/d; lunfs pool drain a; lunfs pool remove a; lunfs unmount a
-        echo new 1<>b/d; cp b/d expected");
-    for name in ["a/d", "/@p/d"] {
-        let made = one.json(&format!("backup create {name}"))["backups"][0].take();
-        assert!(made["read"].as_u64() < Some(20 << 20), "{made}");
-    }
-    assert_eq!(
-        one.ok("restic --no-cache snapshots --group-by paths | grep -c '^2 snapshots'"),
-        "2"
-    );
-    one.refused("lunfs backup restore a/d", "exists");
-    one.ok("lunfs rm b/d; lunfs backup restore a/d; cmp expected b/d");
-    one.ok("lunfs backup restore /@p/d --to /@p/vm/e; cmp expected b/vm/e");
 }
 
 #[test_needs(fuse)]
@@ -213,7 +196,8 @@ fn a_drain_spares_what_would_break_on_another_member() {
         "mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc
         mkdir -p /etc/libvirt/qemu; domain $PWD/a/vars >/etc/libvirt/qemu/vm.xml; lunfs pool work",
     );
-    let said = one.ok("lunfs pool drain a --no-wait || :; mv a/gone b/gone.lunfs-arriving
+    let said = one
+        .ok("lunfs pool drain a --include a --no-wait || :; mv a/gone b/gone.lunfs-arriving
         lunfs pool work");
     for why in ["owner and mode", "repository", "a domain of host two", "its unfinished copy"] {
         assert!(said.contains(why), "{why}: {said}");
@@ -257,7 +241,7 @@ fn an_original_that_was_written_after_its_move_stays() {
 fn an_unwritten_original_is_deleted_although_its_copy_was_written() {
     let fixture = images("written-copy");
     let one = Machine::first(&fixture);
-    one.ok("echo old >a/f; cp -p a/f kept; lunfs pool create p a b; lunfs pool drain a
+    one.ok("echo old >a/f; cp -p a/f kept; lunfs pool create p a b; lunfs pool drain a --include a
         cp -p kept a/f.lunfs-left; echo new >>b/f; lunfs pool drain a");
     assert_eq!(one.ok("files"), "b/f");
 }

@@ -43,7 +43,7 @@ fn recover(two: &Machine<'_>, starts_vm: bool) {
         two.ok("hook prepare $PWD/a/vm/d; disk=$X$PWD/a/vm/d; cmp expected $disk
             echo later 1<>$disk; echo later 1<>expected; hook release $PWD/a/vm/d");
     }
-    two.ok("lunfs pool drain a; cmp expected b/vm/d; [ $(stat -c %a b/vm) = 710 ]");
+    two.ok("lunfs pool drain a --include a; cmp expected b/vm/d; [ $(stat -c %a b/vm) = 710 ]");
 }
 
 #[test_needs(fuse, strace, linux_6_9)]
@@ -58,7 +58,7 @@ fn a_plain_file_and_a_link_survive_a_kill_after_each_change() {
             continue;
         }
         one.ok("rm -rf b/vm; head -c 9000 /dev/urandom | tee a/vm/d >expected; ln -s d a/vm/link");
-        one.ok("lunfs pool drain a --no-wait");
+        one.ok("lunfs pool drain a --include a --no-wait");
         if !is_killed(&one, "pool work", "fsync", step / 2) {
             return assert!(step > 20 && starts > 0, "{step} steps, {starts} VMs");
         }

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 /// `up` mounts volumes. `new DISK MIB` makes a disk of random data. `at NAME` prints its member,
 /// and `files` those of all members. `hook OPERATION PATH [FORMAT]` is libvirt's for one disk.
+/// `init` creates a repository whose key is quick to open.
 const FUNCTIONS: &str = r#"
 PATH=$(dirname "$0"):$PATH; cd "$1"; host=$2; X=/run/lunfs-disks
 up() { for vol; do lunfs mount $vol.img $vol --host $host --log $host-$vol.log >/dev/null; done; }
@@ -16,6 +17,10 @@ new() {
     dd if=/dev/urandom of=$1 bs=1M count=$2 iflag=fullblock conv=notrunc,fsync status=none
 }
 at() { real=$(lunfs pool locate $1); real=${real#$PWD/}; echo ${real%%/*}; }
+init() {
+    mkdir repo repo/data repo/index repo/locks repo/snapshots; cp -r $EMPTY/* repo
+    printf 'RESTIC_REPOSITORY=%s\nRESTIC_PASSWORD=hunter2\n' $PWD/repo >/etc/lunfs/backup.env
+}
 files() { echo $(find a b c -name .lunfs -prune -o ! -type d -print | LC_ALL=C sort); }
 domain() {
     echo "<domain><devices><disk type='file'><driver type='${2:-raw}'/><source file='$1'/></disk>"
@@ -72,7 +77,10 @@ impl<'f> Machine<'f> {
             .args(self.keeper.iter().map(|keeper| format!("--mount=/proc/{}/ns/mnt", keeper.id())));
         command.args(["sh", "-ec", &format!("{FUNCTIONS}\n{line}")]);
         command.arg(program()).arg(&self.fixture.0).arg(self.name).stdin(Stdio::null());
-        command.env("RESTIC_REPOSITORY", "repo").env("RESTIC_PASSWORD", "test");
+        command
+            .env("RESTIC_REPOSITORY", self.fixture.0.join("repo"))
+            .env("RESTIC_PASSWORD", "hunter2");
+        command.env("EMPTY", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup/empty-repository"));
         command
     }
 

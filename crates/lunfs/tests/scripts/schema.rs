@@ -339,7 +339,9 @@ fn run_pool_commands(all: &mut Comparison<'_>) {
     all.run(&["pool create p x", "disk create /@p/d --size 1M", "pool add p y", "pool list"]);
     all.run(&["pool locate /@p/d", "pool place /@p/e", "pool balance p"]);
     all.run_with_code("pool drain x y --dry-run", 1);
+    crate::lines::ok(all.fixture, "echo >x/a.iso; lunfs export file x/a.iso");
     all.run(&["pool balance --no-wait p", "pool drain --no-wait x", "pool work"]);
+    crate::lines::ok(all.fixture, "lunfs unexport /run/lunfs-disks$PWD/x/a.iso");
     all.run(&["pool remove x", "pool remove --force y"]);
 }
 

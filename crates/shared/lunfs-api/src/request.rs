@@ -1,5 +1,4 @@
-//! The requests. Each is a variant of [`Request`], on which the daemon dispatches, and a struct
-//! with the same name and fields, by which a client gets the reply in its type.
+//! The requests: each a variant of [`Request`] for the daemon, and a struct with a typed reply.
 
 mod call;
 mod classes;
@@ -226,6 +225,13 @@ requests! {
         /// The disk.
         path: String,
     } -> reply::DeletedDisk,
+    /// Give a plain file that moves a free name in its directory, durably, even if it is exported.
+    RenameOriginal {
+        /// The file.
+        path: String,
+        /// The last component of its new path.
+        name: String,
+    } -> reply::Done,
     /// Delete a plain file that was moved, unless it has a writer or was modified since.
     DeleteOriginal {
         /// The file.

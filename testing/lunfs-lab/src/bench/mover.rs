@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
+use serde_json::Value;
 use xtask::tools;
 
 use super::Binary;
@@ -13,6 +14,10 @@ const EMPTY: &str = "rm -f $b/copy; lunfs disk create $b/copy --size $(stat -c %
 /// A guest that reads and writes 4 KiB at random, for four seconds.
 const GUEST: &str = "fio --output-format=json --name=guest --ioengine=nbd --size=64M --rw=randrw \
     --uri=nbd+unix:///?socket=guest.sock --bs=4k --iodepth=4 --time_based --runtime=4";
+
+/// A guest that writes 1,000 blocks a second at random, until it gets a signal.
+const WRITER: &str = "fio --output-format=json --name=writer --ioengine=psync --direct=1 --thread \
+    --rw=randwrite --bs=4k --rate_iops=1000 --time_based --runtime=600";
 
 /// Options of `cargo xtask bench mover`, `import` and `scrub`.
 #[derive(Args)]
@@ -54,6 +59,7 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
         (format!("{CLEAR}; {snapshot}"), format!("{}; {snapshot}", site.change()));
     let [full, incremental] = site.times(*rounds, [[&full, send], [&changed, send]])?;
     let kept = guest_beside(&site, *rounds, "rm -f $b/copy; lunfs disk copy $a/disk $b/copy")?;
+    let [pause, longest, stall] = pauses(&site)?;
     site.run("rm $b/copy; lunfs disk create $a/ones --size 1G; yes | head -c 1G 1<>$a/ones")?;
     let memory = site.memory("lunfs disk copy $a/ones $b/copy")?;
     site.run("rm $b/copy $a/ones")?;
@@ -73,8 +79,31 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
         incremental * 100.0 / full
     );
     println!("a guest keeps {kept:.2} of its IOPS");
+    println!(
+        "a move pauses a file export for {pause} ms, at most {longest}; its client waits for up to \
+         {stall:.0} ms"
+    );
     println!("memory: {memory} MiB for 1024 MiB, {larger} MiB for {} MiB", site.bytes >> 20);
     site.end()
+}
+
+/// Moves a disk back and forth in a pool, while a client writes it through a file export. Returns
+/// the median and the longest pause, and the longest request of the client, in milliseconds.
+fn pauses(site: &Site) -> Result<[f64; 3]> {
+    let printed = site.run(&format!(
+        "lunfs pool create bench $a $b >&2
+        lunfs disk create $a/moved --size 256M --format eager >&2
+        {WRITER} --filename=$(lunfs attach /@bench/moved) --output=writer.json & sleep 1
+        for to in $b $a $b $a $b $a $b $a $b $a; do lunfs disk move /@bench/moved $to --json; done
+        kill -INT $!; wait $! || :; lunfs detach /@bench/moved
+        lunfs rm $a/moved >&2; lunfs pool remove --force $a $b >&2"
+    ))?;
+    let pause_of = |line| serde_json::from_str::<Value>(line).ok()?["pause_ms"].as_f64();
+    let mut pauses =
+        printed.lines().map(pause_of).collect::<Option<Vec<_>>>().context("no pause")?;
+    let writer = fio::jobs(&site.run("sed -n '/^{/,$p' writer.json")?)?.pop().context("no job")?;
+    let stall = writer["write"]["lat_ns"]["max"].as_f64().context("no latency")? / 1e6;
+    Ok([median(&mut pauses), pauses.iter().copied().fold(0.0, f64::max), stall])
 }
 
 /// The part of its IOPS that a guest keeps while a line is repeated.

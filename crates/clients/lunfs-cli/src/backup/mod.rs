@@ -91,7 +91,8 @@ pub struct Common {
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(WHAT)))]
 pub struct Create {
-    /// Disks that form one backup, at one instant. Its name is the path of the first
+    /// Disks that form one backup, at one instant. Its name is the path of the first. A directory,
+    /// a mount point or /@POOL stands for a backup of each disk below it
     pub disks: Vec<PathBuf>,
     /// Make a backup of each of those disks instead
     #[arg(long, requires = "disks")]
@@ -121,7 +122,7 @@ pub struct Create {
 /// The arguments of `list`.
 #[derive(Args)]
 pub struct List {
-    /// Only the backups of this name
+    /// Only the backups of this name, or of the disks below this directory
     pub name: Option<String>,
     /// List the pins instead, with the disks for which they were made
     #[arg(long)]
@@ -131,7 +132,8 @@ pub struct List {
 /// The arguments of `verify`.
 #[derive(Args)]
 pub struct Verify {
-    /// Names of backups, or the starts of IDs [default: the last of each name, and pinned ones]
+    /// Names of backups, directories above them, or the starts of IDs [default: the last of each
+    /// name, and pinned ones]
     pub backups: Vec<String>,
     /// Every backup
     #[arg(long, conflicts_with = "backups")]
@@ -217,7 +219,7 @@ fn range(text: &str) -> Result<Range<u64>> {
 /// The arguments of `prune`.
 #[derive(Args)]
 pub struct Prune {
-    /// Only the backups of these names
+    /// Only the backups of these names, or of the disks below these directories
     pub names: Vec<String>,
     /// Only list what would be removed
     #[arg(short = 'n', long)]

@@ -143,7 +143,16 @@ impl Attachment {
         if !is_export(&path)? && self.is_linked(&path) {
             remove_link(&path)?;
         }
-        run(&mut export)
+        let Err(error) = run(&mut export) else { return Ok(()) };
+        // The export of a medium stays with its original when that moves within its pool.
+        if !is_export(&path)? || !finish::is_export_of_original(&path, real)? {
+            return Err(error);
+        }
+        match run(lunfs().arg("unexport").arg(&path)) {
+            Ok(()) => run(&mut export),
+            Err(_) if finish::equals_original(&path, real)? => Ok(()),
+            Err(_) => Err(error),
+        }
     }
 
     /// In a pool, the link may lead to a member that the file has left since.

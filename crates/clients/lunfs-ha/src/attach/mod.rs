@@ -47,8 +47,10 @@ pub struct Attached {
 /// Announces the VM, and starts the exports. Only a refused VM is a failure.
 pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
     let AttachRequest { path, content, occasion, exports } = *request;
+    let path = &resolve::name(path);
     let real = &finish::usable(&std::path::absolute(path)?)?;
     resolve::trusted_file(real)?;
+    ensure!(!real.is_dir(), "{} is a directory, not the file of a VM", location::shown(path));
     let attachment = attachment_of(path, real, content)?;
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
@@ -74,6 +76,7 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
 
 /// Withdraws an announcement, and ends the export. That fails while the export has clients.
 pub fn detach(path: &Path) -> Result<()> {
+    let path = &resolve::name(path);
     // The export ends even if its name no longer leads to one file.
     let located = resolve::locate(path).ok().flatten();
     let real = located.as_ref().map_or(path, |located| &located.path);

@@ -104,7 +104,7 @@ impl Layout {
 
     /// Finds the volume for one of its files, and creates the directories below `to`.
     pub(super) fn place(&self, path: &Path, size: u64) -> Result<Disk> {
-        if resolve::spelled(path)?.is_none() {
+        if resolve::without_member(path)?.is_none() {
             let mut dirs =
                 Vec::from_iter(path.ancestors().skip(1).take_while(|dir| *dir != self.to));
             while let Some(dir) = dirs.pop() {

@@ -9,7 +9,7 @@ use lunfs_api::{ErrorKind, Request};
 use lunfs_client::failure::{is_reply, is_too_old};
 use lunfs_rules::relocation::{MoveStep, Outcome};
 
-use super::{MoveRequest, boot, prepare_commit};
+use super::{MoveRequest, OF_MOVE, boot, prepare_commit};
 use crate::mirror::Mirror;
 use crate::plan::TEMPORARY;
 use crate::room::Room;
@@ -149,7 +149,7 @@ impl<'a, 'b> Rounds<'a, 'b> {
     }
 
     fn copy(&mut self, step: transfer::TransferStep) -> Result<()> {
-        self.last = self.order.source.snapshot(&self.mirror.prefix)?;
+        self.last = self.order.source.snapshot(&format!("{}{OF_MOVE}", self.mirror.prefix))?;
         if step == transfer::TransferStep::Copying {
             archived::seed(self.order.source, &self.mirror.target, &self.last)?;
         }

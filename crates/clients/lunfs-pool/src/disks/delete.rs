@@ -19,6 +19,7 @@ use lunfs_rules::disk_state::Operation;
 use lunfs_sys::HostError;
 use rustix::io::Errno;
 
+use crate::backing::{self, Change};
 use crate::resolve;
 
 /// How a disk is deleted.
@@ -33,7 +34,7 @@ pub struct Deletion {
 /// Deletes a disk with its snapshots, and then what transfers have left for it.
 pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> Result<DeletedDisk> {
     // A symlink is not followed: it would be left dangling.
-    let real = &resolve::entry(name)?;
+    let real = &resolve::entry_to_delete(name)?;
     let (mount, path) = resolve::name_on_mount(real)?;
     ensure_exists(name, real)?;
     let disk = &Disk::named(real)?;
@@ -52,7 +53,7 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     let deleted = if is_forced {
         without_mark(disk, delete)?
     } else {
-        resolve::ensure_no_overlay(disk)?;
+        backing::ensure_unneeded(disk, Change::Removal)?;
         delete()?
     };
     reader::sweep(disk);

@@ -1,17 +1,22 @@
 //! Finds the disks below a directory, and their snapshots.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
-use lunfs_api::reply::{Disk, ListedDisk, ListedSnapshot};
-use lunfs_api::request;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_api::reply::{Disk, DiskUsage, ListedDisk, ListedSnapshot};
+use lunfs_api::source::SourceState;
+use lunfs_api::transfer::RoleKind;
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::failure::{CouldNotRun, is_reply, refused};
 use lunfs_client::{control, location};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use crate::{Named, resolve};
+use crate::moves::kinds;
+use crate::resolve::{self, Part, Target};
+use crate::tree;
 
 /// Maximum directory depth of a listing. Symlinks are not followed.
 const DEPTH_MAX: usize = 256;
@@ -54,57 +59,97 @@ pub fn snapshots_of(disk: &ListedDisk) -> Result<Vec<ListedSnapshot>> {
 
 /// The disks below a directory, or of all mounts. With `space`, their maps are scanned.
 pub fn find_all(dir: Option<&Path>, space: bool) -> Result<Listing> {
-    let mut listing = Listing { disks: Vec::new(), is_complete: true };
-    let roots = match (dir, dir.map(resolve::spelled).transpose()?.flatten()) {
-        (_, Some(named)) => {
-            listing.is_complete = named.pool.ensure_complete().is_ok();
-            on_members(&named)?
+    match dir.map(resolve::target).transpose()? {
+        Some(Target::Directory(dir)) => below(&dir, space),
+        Some(Target::File(file)) => {
+            bail!(refused(ErrorKind::Invalid, format!("{}: it is not a directory", encode(file))))
         }
-        (Some(dir), _) => {
-            let shown = std::path::absolute(dir)?;
-            let (mount, path) = resolve::file(dir)?;
-            vec![(mount, Directory::root(path, shown))]
-        }
-        (None, _) => of_all_mounts()?,
-    };
-    for (mount, root) in roots {
-        match disks_below(&mount, root, space) {
-            Ok(Listing { disks, is_complete }) => {
-                listing.disks.extend(disks);
-                listing.is_complete &= is_complete;
-            }
-            Err(e) if dir.is_some() => return Err(e),
-            // A dead or hung mount must not hide the others.
-            Err(e) => {
-                errln!("{e:#}");
-                listing.is_complete = false;
-            }
-        }
+        None => of_all_mounts(space),
+    }
+}
+
+/// The disks below a directory. With `space`, their maps are scanned.
+pub fn below(dir: &resolve::Directory, space: bool) -> Result<Listing> {
+    let mut listing = Listing { disks: Vec::new(), is_complete: dir.is_complete };
+    for part in &dir.parts {
+        listing.extend(disks_of(part, space)?);
     }
     Ok(listing)
 }
 
-/// A directory of a pool on each member that is reachable.
-fn on_members(named: &Named) -> Result<Vec<(Mount, Directory)>> {
-    named.find().map_err(resolve::typed)?;
-    let Named { pool, name, .. } = named;
-    let mut roots = Vec::new();
-    for member in &pool.members {
-        let root = Directory::root(encode(name), member.point.join(name));
-        match member.mount() {
-            Ok(mount) => roots.push((mount.clone(), root)),
-            Err(why) => errln!("{why}"),
-        }
+/// Like [`below`], for regular work on each disk, which must not miss one silently after its move.
+pub fn to_work_on(dir: &resolve::Directory) -> Result<Listing> {
+    if let (Some(whole), [part]) = (&dir.whole, &dir.parts[..]) {
+        let (part, whole) = (encode(&part.path), encode(whole));
+        errln!("{part} has only the disks that are on its own volume; {whole} has all of the pool");
     }
-    Ok(roots)
+    below(dir, false)
 }
 
-fn of_all_mounts() -> Result<Vec<(Mount, Directory)>> {
-    let with_root = |mount: Mount| {
-        let root = Directory::root(location::path_on(&mount, &mount.point)?, mount.point.clone());
-        Ok((mount, root))
+/// The disks that a backup of a directory takes, each in the spelling of that directory, and
+/// whether none may be missing. Hidden files, mounted backups and unfinished copies are left out.
+pub fn to_back_up(dir: &resolve::Directory) -> Result<(BTreeSet<PathBuf>, bool)> {
+    let Listing { disks, is_complete } = to_work_on(dir)?;
+    let is_whole = |usage: &DiskUsage| {
+        let is_partial = matches!(usage.role, Some(RoleKind::Copying | RoleKind::Incoming));
+        let has_own_data =
+            |state: &_| matches!(state, SourceState::Filling | SourceState::Archived);
+        !is_partial && usage.source_state.as_ref().is_none_or(has_own_data)
     };
-    control::lunfs_mounts()?.into_iter().map(with_root).collect()
+    let name_of = |disk: &ListedDisk| {
+        let path = PathBuf::from(decode(&disk.path));
+        let (part, rest) =
+            dir.parts.iter().find_map(|part| Some((part, path.strip_prefix(&part.path).ok()?)))?;
+        let is_hidden = rest.iter().any(|name| name.as_encoded_bytes().starts_with(b"."));
+        (!is_hidden).then(|| part.name.join(rest))
+    };
+    // One that cannot be examined stays, so that its error is reported with the others.
+    let wanted = disks.iter().filter(|disk| disk.usage.as_ref().is_none_or(is_whole));
+    Ok((wanted.filter_map(name_of).collect(), is_complete))
+}
+
+/// The images of VMs below a directory that are plain files, and so have no backups.
+pub fn plain_images(dir: &resolve::Directory) -> Result<Vec<PathBuf>> {
+    let mut all = Vec::new();
+    for part in &dir.parts {
+        let (mount, inside) =
+            (location::whole_mount(&part.mount), PathBuf::from(decode(&part.inside)));
+        let names = tree::walk(&mount)?.into_iter().filter(|(_, found)| found.is_file());
+        for (name, _) in names.filter(|(name, _)| kinds::is_disk_image(name)) {
+            let Ok(rest) = name.strip_prefix(&inside) else { continue };
+            let reply = location::call(&mount, request::History { path: encode(&name) });
+            all.extend(
+                reply
+                    .is_err_and(|error| is_reply(&error, &ErrorKind::NotADisk))
+                    .then(|| part.name.join(rest)),
+            );
+        }
+    }
+    Ok(all)
+}
+
+impl Listing {
+    fn extend(&mut self, Listing { disks, is_complete }: Listing) {
+        self.disks.extend(disks);
+        self.is_complete &= is_complete;
+    }
+}
+
+fn disks_of(Part { mount, inside, path, .. }: &Part, space: bool) -> Result<Listing> {
+    disks_below(mount, Directory::root(inside.clone(), path.clone()), space)
+}
+
+fn of_all_mounts(space: bool) -> Result<Listing> {
+    let mut listing = Listing { disks: Vec::new(), is_complete: true };
+    for mount in control::lunfs_mounts()? {
+        let root = Directory::root(location::path_on(&mount, &mount.point)?, mount.point.clone());
+        // A dead or hung mount must not hide the others.
+        listing.extend(disks_below(&mount, root, space).unwrap_or_else(|why| {
+            errln!("{why:#}");
+            Listing { disks: Vec::new(), is_complete: false }
+        }));
+    }
+    Ok(listing)
 }
 
 fn disks_below(mount: &Mount, root: Directory, space: bool) -> Result<Listing> {

@@ -9,7 +9,7 @@ use lunfs_client::location::{self, shown};
 use lunfs_sys::Mount;
 use lunfs_terminal::size::{Change, Size};
 
-use crate::resolve;
+use crate::{backing, resolve};
 
 /// Each attempt at a resize fails only because another one has succeeded.
 const RESIZE_ATTEMPTS: u32 = 1000;
@@ -50,7 +50,7 @@ pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
             );
         }
         if new < old {
-            resolve::ensure_no_overlay(&resolve::disk(disk)?)?;
+            backing::ensure_unneeded(&resolve::disk(disk)?, backing::Change::Removal)?;
         }
         if resize_from(&mount, &path, old, new)? {
             return Ok(Sizes { old, new });

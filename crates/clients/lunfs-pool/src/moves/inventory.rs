@@ -1,6 +1,6 @@
 //! The files of all members, with their space, their ties, and what keeps them in place.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -17,14 +17,19 @@ use lunfs_sys::text::{decode, encode};
 use rustix::fs::OFlags;
 
 use super::finish::disk_on;
-use super::plain::Side;
+use super::kinds;
 use super::planner::{Item, Volume};
+use super::queue::Queue;
 use crate::placement::group_of;
 use crate::verdict::{ARRIVING, LEAVING, LEFT};
 use crate::{Member, Pool, tree};
 
 /// The longest backing chain that is put in order.
 const DEPTH_MAX: usize = 200;
+
+/// Why a medium cannot move a second time.
+pub const STILL_READ: &str = "its original is still on another member: end the VMs that read \
+                              that, and run `lunfs pool work`";
 
 /// What an entry of a directory is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +59,8 @@ pub struct Entry {
     pub obstacle: Option<String>,
     /// For an image that names another or is named: the entries that it names.
     pub after: Option<Vec<usize>>,
+    /// Its name, or a guest's use of it, shows that it belongs to a VM.
+    is_of_vm: bool,
     /// The backing and data files in its header.
     needed: Vec<PathBuf>,
 }
@@ -75,6 +82,7 @@ impl Entry {
                 return Ok(());
             }
         }
+        self.is_of_vm = kinds::is_of_vm(&self.name);
         if found.is_symlink() {
             self.kind = Kind::Link;
             return Ok(());
@@ -91,8 +99,8 @@ impl Entry {
         );
         match call(member.mount()?, request::Disk { path: encode(&self.name), space: false }) {
             Err(error) if is_reply(&error, &ErrorKind::NotADisk) => {
+                self.is_of_vm |= disk_on(member, &self.name)?.is_raw()?;
                 self.read_header(member)?;
-                Side::of(member, &self.name)?.ensure_unlocked("")?;
             }
             disk => self.read_disk(member, disk?)?,
         }
@@ -155,15 +163,22 @@ fn is_in_repository(point: &Path, name: &Path) -> Result<bool> {
     Ok(false)
 }
 
-fn entries_of(at: usize, member: &Member) -> Result<Vec<Entry>> {
+/// `lingering`: the names whose originals a worker deletes once their readers have ended.
+fn entries_of(at: usize, member: &Member, lingering: &BTreeSet<String>) -> Result<Vec<Entry>> {
     let mut all = Vec::new();
-    let walked = tree::walk(member.mount()?)?;
+    let mut walked = tree::walk(member.mount()?)?;
+    walked.retain(|(name, _)| {
+        !encode(name).strip_suffix(LEFT).is_some_and(|name| lingering.contains(name))
+    });
     for (name, found) in walked.into_iter().filter(|(_, found)| !found.is_dir()) {
         let item = Item { member: at, group: group_of(&name), ..Item::default() };
         let mut entry = Entry { path: member.point.join(&name), name, item, ..Entry::default() };
         match entry.read(member, &found) {
             Err(error) if failure_of(&error).kind == ErrorKind::NotFound => continue,
             read => entry.obstacle = read.err().map(|why| format!("{why:#}")),
+        }
+        if lingering.contains(&encode(&entry.name)) {
+            entry.obstacle = Some(STILL_READ.into());
         }
         // A transfer makes these for a moment, and removes those that a crash has left.
         if encode(entry.name.file_name().unwrap_or_default()).starts_with(".lunfs-reader-") {
@@ -175,12 +190,18 @@ fn entries_of(at: usize, member: &Member) -> Result<Vec<Entry>> {
 }
 
 impl Inventory {
-    /// Reads all members.
-    pub fn take(pool: &Pool) -> Result<Inventory> {
+    /// Reads all members. `included`: for each, the directories whose files may all move.
+    pub fn take(pool: &Pool, included: &[BTreeSet<String>]) -> Result<Inventory> {
         pool.ensure_complete()?;
         let mut all = Inventory { volumes: Vec::new(), entries: Vec::new() };
+        let queues = pool.members.iter().map(Queue::of).collect::<Result<Vec<_>>>()?;
+        let lingering = queues
+            .into_iter()
+            .flat_map(|queue| queue.moves)
+            .filter(|entry| entry.lingering.is_some());
+        let lingering = BTreeSet::from_iter(lingering.map(|entry| entry.name));
         for (at, member) in pool.members.iter().enumerate() {
-            let (entries, space) = (entries_of(at, member)?, member.space()?);
+            let (entries, space) = (entries_of(at, member, &lingering)?, member.space()?);
             let listed = entries.iter().map(|entry| entry.item.size + entry.item.growth).sum();
             // Just after a move, another host may not have freed the old disk yet.
             let used = space.total.saturating_sub(space.available + space.freeing).min(listed);
@@ -191,6 +212,7 @@ impl Inventory {
         all.entries.iter_mut().enumerate().for_each(|(at, entry)| entry.item.chain = at);
         let names = all.match_names();
         all.tie_images(pool, &names);
+        all.sort_out_others(&names, included);
         all.pin_chains();
         Ok(all)
     }
@@ -257,6 +279,53 @@ impl Inventory {
         }
     }
 
+    /// A file that belongs to no VM stays, unless its directory is included. Then the files of one
+    /// directory move together, or not at all.
+    fn sort_out_others(&mut self, names: &BTreeMap<PathBuf, usize>, included: &[BTreeSet<String>]) {
+        let is_image =
+            |entry: &Entry| entry.kind == Kind::Disk || entry.is_of_vm || entry.after.is_some();
+        let images = self.entries.iter().filter(|entry| is_image(entry));
+        let vms = BTreeSet::from_iter(images.map(|entry| entry.item.group.clone()));
+        let leads_to_image = |link: &Entry| {
+            let target = link.path.read_link().ok()?;
+            let name = match target.is_absolute() {
+                true => crate::named(&target).ok()??.name,
+                false => tree::beside(&link.name, &target)?,
+            };
+            Some(is_image(&self.entries[*names.get(&name)?]))
+        };
+        let belongs_to_vm = |entry: &Entry| match entry.kind {
+            Kind::Plain => {
+                is_image(entry)
+                    || kinds::is_definition(&entry.name) && vms.contains(&entry.item.group)
+            }
+            Kind::Link => entry.is_of_vm || leads_to_image(entry) == Some(true),
+            _ => true,
+        };
+        let others =
+            Vec::from_iter((0..self.entries.len()).filter(|at| !belongs_to_vm(&self.entries[*at])));
+        let mut chains = BTreeMap::new();
+        for at in others {
+            let Entry { name, path, item, obstacle, .. } = &mut self.entries[at];
+            let mut dirs = included.get(item.member).into_iter().flatten().map(|dir| decode(dir));
+            let Some(top) = dirs.find(|dir| name.starts_with(dir)) else {
+                obstacle.get_or_insert_with(|| {
+                    format!(
+                        "it belongs to no VM, so its users would not find it afterwards: delete \
+                         it, or add --include {}",
+                        encode(path.parent().unwrap_or(path))
+                    )
+                });
+                continue;
+            };
+            // The root is no directory of a program.
+            if let Some(dir) = name.parent().filter(|dir| *dir != "") {
+                item.chain = *chains.entry((item.member, dir.to_owned())).or_insert(item.chain);
+                item.group = if top.is_empty() { dir.into() } else { top.into() };
+            }
+        }
+    }
+
     fn tie(&mut self, image: usize, base: usize) {
         let [old, new] = [image, base].map(|at| self.entries[at].item.chain);
         for entry in self.entries.iter_mut().filter(|entry| entry.item.chain == old) {
@@ -266,8 +335,8 @@ impl Inventory {
         self.entries[image].after.get_or_insert_default().push(base);
     }
 
-    /// One image that cannot leave a member keeps the others of its chain there.
-    fn pin_chains(&mut self) {
+    /// One file that cannot leave a member keeps the others of its chain there.
+    pub fn pin_chains(&mut self) {
         let key = |entry: &Entry| (entry.item.chain, entry.item.member);
         let blocked = self.entries.iter().filter(|entry| entry.obstacle.is_some());
         let blocked = BTreeMap::from_iter(blocked.map(|entry| (key(entry), encode(&entry.path))));
@@ -275,7 +344,7 @@ impl Inventory {
             let shared =
                 blocked.get(&key(entry)).map(|other| format!("it moves together with {other}"));
             entry.obstacle = entry.obstacle.take().or(shared);
-            entry.item.is_pinned = entry.obstacle.is_some() || !entry.is_file();
+            entry.item.is_pinned |= entry.obstacle.is_some() || !entry.is_file();
         }
     }
 

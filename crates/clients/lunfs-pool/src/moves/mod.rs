@@ -1,22 +1,25 @@
-//! Moves files between the members of a pool.
+//! Moves files between the members of a pool, and disks between any volumes.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `plain` | moves a plain file or a link |
+//! | [`queue`] | the moves from a volume, in a record on it |
+//! | [`kinds`], `plain` | which plain files belong to VMs; moves a plain file or a link |
 //! | [`finish`] | ends a move whose command has died in its last steps |
-//! | [`manual`] | the rules for `lunfs disk move` |
 //! | [`remains`] | what keeps a member in its pool |
 //! | [`domains`] | the files that libvirt would not find after a move |
 //! | `planner` | which files move where. No I/O |
-//! | `inventory` | the files of all members |
-//! | [`queue`], [`plan`] | the planned moves, on their sources; a drain or a balance |
-//! | `task`, [`worker`] | carries out this machine's share |
+//! | `inventory`, `checks` | the files of all members; what refuses the move of one |
+//! | [`manual`], [`plan`] | queue a move by hand; a drain or a balance |
+//! | `task`, `orphans`, [`worker`] | carry out this machine's share of the queues |
 //! | [`run`] | the loops of a drain, a balance and a periodic worker |
 
+mod checks;
 pub mod domains;
 pub mod finish;
 mod inventory;
+pub mod kinds;
 pub mod manual;
+mod orphans;
 mod plain;
 pub mod plan;
 mod planner;

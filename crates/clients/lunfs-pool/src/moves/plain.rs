@@ -1,4 +1,5 @@
-//! Moves a plain file or a symbolic link to another member.
+//! Moves a plain file (R48) or a symbolic link to another member. `lunfs_rules::file_move` decides
+//! the order of the steps.
 //!
 //! A plain file has no role that could keep users away, so it loses its name instead.
 //!
@@ -9,8 +10,8 @@
 //! ```
 //!
 //! Invariants:
-//! - A move commits only if the file, without its name, has no writer and no lock on any host, and
-//!   equals its durable copy.
+//! - A move commits only if the file, without its name, has no writer on any host, and equals its
+//!   durable copy. Only a medium may have readers, which keep its original until they end.
 //! - The commit and its undoing rename the same entry, so only one of them succeeds. A VM that
 //!   starts therefore takes the file back without a lock.
 //! - The original is deleted only if it still is no disk, has no writer, and has not been modified.
@@ -26,21 +27,27 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
+use lunfs_api::reply::RangeLock;
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::transfer::{History, TransferStep};
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{io_kind_of, is_reply};
 use lunfs_format::xattr::{COMPARED_XATTR, RAW_XATTR};
 use lunfs_mover::import::import;
 use lunfs_mover::job::{Options, Pace};
 use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
+use lunfs_rules::disk_state::Operation;
+use lunfs_rules::file_move::FileStep;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_sys::trusted_path::PathHandle;
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags, SeekFrom, XattrFlags, renameat_with, seek};
+use rustix::fs::{
+    CWD, FallocateFlags, Mode, OFlags, RenameFlags, SeekFrom, XattrFlags, renameat_with, seek,
+};
 use rustix::io::Errno;
 
+use super::kinds;
 use crate::verdict::{ARRIVING, LEAVING, LEFT};
 use crate::{Member, tree};
 
@@ -93,7 +100,7 @@ impl Side {
 
     /// The modification time that the original had when it equalled its copy on this member.
     /// `None`: no file here is known to be a copy.
-    fn compared(&self) -> Result<Option<(i64, u32)>> {
+    fn compared(&self) -> Result<Option<Time>> {
         if let Some(copy) = self.stat(ARRIVING)? {
             return modified(&copy).map(Some);
         }
@@ -133,10 +140,29 @@ impl Side {
         self.sync()
     }
 
+    /// Gives the original another form of its name, durably.
+    fn rename(&self, from: &str, to: &str) -> Result<()> {
+        match self.take(&self.path(from), to) {
+            // An export refuses the system call.
+            Err(error) if io_kind_of(&error) == Some(IoKind::ResourceBusy) && self.is_medium() => {
+                let name = encode(tree::with_suffix(
+                    self.name.file_name().unwrap_or_default().as_ref(),
+                    to,
+                ));
+                call(&self.mount, request::RenameOriginal { path: self.in_request(from), name })
+                    .map(drop)
+            }
+            renamed => renamed,
+        }
+    }
+
+    fn is_medium(&self) -> bool {
+        kinds::is_medium(&self.name)
+    }
+
     /// Gives this form the name itself, unless it is gone, as after another process has done that.
     pub fn restore(&self, suffix: &str) -> Result<()> {
-        self.take(&self.path(suffix), "")
-            .or_else(|e| if self.has(suffix)? { Err(e) } else { self.sync() })
+        self.rename(suffix, "").or_else(|e| if self.has(suffix)? { Err(e) } else { self.sync() })
     }
 
     /// Removes a form durably, if it exists.
@@ -150,11 +176,27 @@ impl Side {
         }
     }
 
-    /// Fails if any host has a lock or an export of a form.
-    pub fn ensure_unlocked(&self, suffix: &str) -> Result<()> {
-        let locks = call(&self.mount, request::RangeLocks { path: Some(self.in_request(suffix)) })?;
-        ensure!(locks.is_empty(), IN_USE);
+    /// The locks and exports that any host has of a form.
+    fn locks(&self, suffix: &str) -> Result<Vec<RangeLock>> {
+        call(&self.mount, request::RangeLocks { path: Some(self.in_request(suffix)) })
+    }
+
+    /// Fails if a form has a lock or an export, other than those of a medium's readers.
+    fn ensure_unlocked(&self, suffix: &str) -> Result<()> {
+        let is_harmless = |lock: &RangeLock| self.is_medium() && lock.mode == "read";
+        ensure!(self.locks(suffix)?.iter().all(is_harmless), IN_USE);
         Ok(())
+    }
+
+    /// Fails if the file is in use. This disturbs none of its users.
+    pub fn ensure_movable(&self) -> Result<()> {
+        self.ensure_unlocked("")?;
+        let (path, operation) = (self.in_request(""), Operation::Start.name().into());
+        match call(&self.mount, request::Check { path, operation, snapshot: None }) {
+            // A daemon of 0.5.0 tells of writers only during the move.
+            Err(error) if is_reply(&error, &ErrorKind::NotADisk) => Ok(()),
+            checked => checked.map(drop).context(IN_USE),
+        }
     }
 
     /// Only the start of a VM asks for the writers of a plain file on all hosts. Its announcement
@@ -170,7 +212,7 @@ impl Side {
     }
 }
 
-const IN_USE: &str = "a plain file moves only while it is unused (stop its VM, or eject it; after \
+const IN_USE: &str = "a plain file moves only while it is unused (stop its VM; after \
     `lunfs disk convert` it can move under a VM)";
 
 /// Whether a file is a disk, by the reply to a request for its history.
@@ -191,7 +233,7 @@ fn copy_raw_flag(from: &File, to: &File) -> rustix::io::Result<()> {
     }
 }
 
-fn modified(file: &Metadata) -> Result<(i64, u32)> {
+fn modified(file: &Metadata) -> Result<Time> {
     Ok((file.mtime(), file.mtime_nsec().try_into()?))
 }
 
@@ -210,34 +252,47 @@ pub fn publish(from: &Side, to: &Side) -> Result<()> {
     to.restore(ARRIVING)
 }
 
-/// Gives the copy of a committed move its name, and deletes the original if the copy has all its
-/// writes.
-pub fn conclude(from: &Side, to: &Side) -> Result<()> {
+/// A modification time.
+pub type Time = (i64, u32);
+
+/// How a move has ended.
+pub enum Ending {
+    /// The original is deleted.
+    Complete,
+    /// The copy has the name, but VMs still read the original, which has this time.
+    Lingering(Time),
+}
+
+/// Executes the last steps of a move that has committed.
+pub fn conclude(from: &Side, to: &Side) -> Result<Ending> {
     let original = from.stat(LEFT)?.with_context(|| format!("{} is gone", from.shown(LEFT)))?;
-    match to.compared()? {
-        Some(compared) => conclude_as_of(from, to, compared),
-        None if is_published(from, to)? => conclude_as_of(from, to, modified(&original)?),
+    let compared = match to.compared()? {
+        Some(compared) => compared,
+        None if is_published(from, to)? => modified(&original)?,
         None => bail!(
             "{} is another file of that name: keep that or {}",
             to.shown(""),
             from.shown(LEFT)
         ),
-    }
+    };
+    let options = &Options::default();
+    let moving = Moving { from, to, options, inode: original.ino(), compared: Some(compared) };
+    moving.run(FileStep::after_undo(true))
 }
 
-/// Publishes the copy, and deletes the original unless its time differs from `modified`, which it
-/// had when it equalled the copy.
-fn conclude_as_of(from: &Side, to: &Side, modified: (i64, u32)) -> Result<()> {
-    ensure_two_volumes(from, to)?;
-    // First: after a crash in between, only the original would tell that the copy is complete.
-    publish(from, to)?;
-    let (copy, original) = (to.shown(""), from.shown(LEFT));
-    ensure!(to.has("")?, "{copy} is gone, so {original} stays");
+/// Deletes the original of a committed move, unless it has readers, or its time differs from
+/// `compared`, which it had when it equalled the copy.
+pub fn delete_original(from: &Side, compared: Time) -> Result<Ending> {
+    let original = from.shown(LEFT);
     ensure!(!from.is_disk(LEFT)?, "{original} stays: it is a disk, and may have snapshots");
+    let stays = || format!("{original} may be newer than its copy: compare them, and delete one");
     from.ensure_unlocked(LEFT)?;
-    let deleted =
-        call(&from.mount, request::DeleteOriginal { path: from.in_request(LEFT), modified });
-    deleted.map(drop).with_context(|| format!("{original} stays, and may be newer than {copy}"))
+    if !from.locks(LEFT)?.is_empty() {
+        ensure!(from.stat(LEFT)?.as_ref().map(modified).transpose()? == Some(compared), stays());
+        return Ok(Ending::Lingering(compared));
+    }
+    let request = request::DeleteOriginal { path: from.in_request(LEFT), modified: compared };
+    call(&from.mount, request).map(|_| Ending::Complete).with_context(stays)
 }
 
 /// Whether the file with the name equals the original of a committed move.
@@ -251,34 +306,83 @@ pub fn undo(from: &Side) -> Result<()> {
 }
 
 /// Moves a plain file. The caller has the lock of its name, and no member has a copy of it.
-pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<()> {
-    ensure_two_volumes(from, to)?;
+pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<Ending> {
     ensure!(!from.is_disk("")?, "it is a disk now; try again");
-    from.ensure_unlocked("")?;
-    let original = from.open("")?;
-    let room = Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?;
-    room.ensure(original.metadata()?.blocks() * 512)?;
-    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
-    let copy =
-        to.create(ARRIVING, |path| Ok(File::from(rustix::fs::open(path, flags, Mode::RUSR)?)))?;
-    let pace = Arc::new(Pace::new(options.rate));
-    let display = options.display.clone();
-    let follower = pace.follow(vec![from.mount.clone(), to.mount.clone()], move |progress| {
-        display.iter().for_each(|display| display(Some(progress)));
-        true
-    });
-    let filled = fill(&original, &copy, &room, &pace);
-    drop(follower);
-    options.display.iter().for_each(|display| display(None));
-    let inode = original.metadata()?.ino();
-    drop((original, copy));
-    match filled.and_then(|()| commit(from, to, inode)) {
-        Ok(modified) => conclude_as_of(from, to, modified),
-        Err(error) => {
-            // First: a rename that has reported an error may have committed all the same.
-            undo(from)?;
-            if from.has(LEFT)? { conclude(from, to) } else { to.remove(ARRIVING).and(Err(error)) }
+    let inode = from.open("")?.metadata()?.ino();
+    Moving { from, to, options, inode, compared: None }.run(FileStep::Copy)
+}
+
+/// The move of a plain file.
+struct Moving<'a> {
+    from: &'a Side,
+    to: &'a Side,
+    options: &'a Options,
+    /// That of the original.
+    inode: u64,
+    /// The time that the original had when it equalled the copy.
+    compared: Option<Time>,
+}
+
+impl Moving<'_> {
+    fn run(mut self, first: FileStep) -> Result<Ending> {
+        let Moving { from, to, .. } = self;
+        ensure_two_volumes(from, to)?;
+        let (mut step, mut failure) = (first, None);
+        loop {
+            let result = match step {
+                FileStep::Copy => self.copy(),
+                FileStep::Withdraw => {
+                    from.ensure_unlocked("").and_then(|()| from.rename("", LEAVING))
+                }
+                FileStep::Compare => {
+                    compare(from, to, self.inode).map(|time| self.compared = Some(time))
+                }
+                FileStep::Commit => from.rename(LEAVING, LEFT),
+                FileStep::Publish => publish(from, to),
+                FileStep::Undo => undo(from),
+                FileStep::Discard => {
+                    return to
+                        .remove(ARRIVING)
+                        .and(Err(failure.expect("only a failure leads here")));
+                }
+                FileStep::Delete => {
+                    let (copy, original) = (to.shown(""), from.shown(LEFT));
+                    ensure!(to.has("")?, "{copy} is gone, so {original} stays");
+                    let compared = self.compared.with_context(|| format!("{original} stays"))?;
+                    return delete_original(from, compared);
+                }
+            };
+            step = match (result, step.after_failure()) {
+                (Ok(()), _) if step == FileStep::Undo => FileStep::after_undo(from.has(LEFT)?),
+                (Ok(()), _) => step.after_success().expect("the last steps have returned"),
+                (Err(error), None) => return Err(error),
+                (Err(error), Some(next)) => {
+                    failure = Some(error);
+                    next
+                }
+            };
         }
+    }
+
+    fn copy(&self) -> Result<()> {
+        let Moving { from, to, options, .. } = *self;
+        let original = from.open("")?;
+        ensure!(original.metadata()?.ino() == self.inode, CHANGED);
+        let room = Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?;
+        room.ensure(original.metadata()?.blocks() * 512)?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
+        let open = |path: &Path| Ok(File::from(rustix::fs::open(path, flags, Mode::RUSR)?));
+        let copy = to.create(ARRIVING, open)?;
+        let pace = Arc::new(Pace::new(options.rate));
+        let display = options.display.clone();
+        let follower = pace.follow(vec![from.mount.clone(), to.mount.clone()], move |progress| {
+            display.iter().for_each(|display| display(Some(progress)));
+            true
+        });
+        let filled = fill(&original, &copy, &room, &pace);
+        drop(follower);
+        options.display.iter().for_each(|display| display(None));
+        filled
     }
 }
 
@@ -287,14 +391,19 @@ fn fill(original: &File, copy: &File, room: &Room, pace: &Pace) -> Result<()> {
     pace.begin(TransferStep::Copying, found.len().min(found.blocks() * 512));
     copy.set_len(found.len())?;
     import(original, found.len(), copy, pace, |_| room.ensure(1).map(drop))?;
+    // The copy skips zeroes, and a preallocated file must not come to need space.
+    if found.len() > 0 && found.blocks() * 512 >= found.len() {
+        room.ensure(found.len().saturating_sub(copy.metadata()?.blocks() * 512))?;
+        rustix::fs::fallocate(copy, FallocateFlags::empty(), 0, found.len())?;
+    }
     Ok(copy.sync_all()?)
 }
 
-/// Compares the two files, and commits the move. Returns the modification time of both.
-fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
-    const CHANGED: &str = "it has changed while it was copied";
-    from.ensure_unlocked("")?;
-    from.take(&from.path(""), LEAVING)?;
+const CHANGED: &str = "it has changed while it was copied";
+
+/// Compares the withdrawn original with its copy, and completes that. Returns the modification time
+/// of both.
+fn compare(from: &Side, to: &Side, inode: u64) -> Result<Time> {
     from.ensure_unused(LEAVING)?;
     let (original, copy) = (from.open(LEAVING)?, to.open(ARRIVING)?);
     let before = original.metadata()?;
@@ -316,7 +425,6 @@ fn commit(from: &Side, to: &Side, inode: u64) -> Result<(i64, u32)> {
     from.ensure_unused(LEAVING)?;
     let after = from.path(LEAVING).symlink_metadata()?;
     ensure!((after.ino(), after.modified()?) == (inode, before.modified()?), CHANGED);
-    from.take(&from.path(LEAVING), LEFT)?;
     Ok(modified)
 }
 

@@ -1,17 +1,22 @@
 //! Makes the plan of a drain or a balance, and stores it in the queues of the members.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::record;
+use lunfs_client::disk::Disk;
+use lunfs_mover::relocate;
+use lunfs_mover::room::Room;
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
 use lunfs_terminal::size::Size;
 
 use super::Tenants;
+use super::checks::{Departure, ensure_same_hosts, hosts_without};
+use super::finish::disk_on;
 use super::inventory::{Entry, Inventory, Kind};
-use super::planner::{self, Targets};
+use super::planner::{self, Item, Targets, Volume};
 use super::queue::{Limits, Move, Queue};
 use super::remains::{self, Obstacle};
 use crate::{Member, Pool, tree};
@@ -19,7 +24,7 @@ use crate::{Member, Pool, tree};
 record! {
     /// A move in the output.
     pub struct MoveRow {
-        /// The file, as /@POOL/PATH.
+        /// The file, as /@POOL/PATH; outside a pool, its path.
         pub name: String,
         /// Mount point of its source.
         pub from: String,
@@ -28,7 +33,7 @@ record! {
         /// Its space on the source, with its snapshots.
         #[unit(bytes)]
         pub size: u64,
-        /// The most that it grows by, since it shares no blocks afterwards.
+        /// The most that it grows by, as when it shares no blocks afterwards.
         #[unit(bytes)]
         pub growth: u64,
         /// The host that uses it or moves it; null if any machine may.
@@ -38,10 +43,12 @@ record! {
 
 impl MoveRow {
     /// Describes an entry of the queue of `from`.
-    pub fn of(pool: &Pool, from: &Member, entry: &Move, host: Option<String>) -> MoveRow {
-        let target = entry.to.as_ref().and_then(|volume| pool.member(volume));
+    pub fn of(pool: Option<&Pool>, from: &Member, entry: &Move, host: Option<String>) -> MoveRow {
+        let target = pool.zip(entry.to.as_ref()).and_then(|(pool, volume)| pool.member(volume));
         let to = target.map(|member| encode(&member.point));
-        let name = format!("/@{}/{}", pool.record.name, entry.name);
+        let root =
+            pool.map_or_else(|| encode(&from.point), |pool| format!("/@{}", pool.record.name));
+        let name = format!("{root}/{}", entry.name);
         let Move { size, growth, .. } = *entry;
         MoveRow { name, from: encode(&from.point), to, size, growth, host }
     }
@@ -51,15 +58,26 @@ impl MoveRow {
         let MoveRow { name, from, to, size, growth, host } = self;
         let Some(to) = to else { return format!("{name}: the rest of its move from {from}") };
         let mut text = format!("{name} from {from} to {to} ({}", Size(*size));
-        text.extend((*growth > 0).then(|| format!(", grows by up to {}", Size(*growth))));
+        // Less is only the margin for its map.
+        text.extend((*growth >= 1 << 20).then(|| format!(", grows by up to {}", Size(*growth))));
         text.extend(host.iter().map(|host| format!(", on host {host}")));
         text + ")"
     }
 }
 
+/// The options of a drain.
+#[derive(Clone, Default)]
+pub struct Orders {
+    /// Those of each move.
+    pub limits: Limits,
+    /// The directories whose files move although they belong to no VM, by their names.
+    pub included: BTreeSet<String>,
+}
+
 /// The part of a plan for one member.
 #[derive(Clone, Default)]
 struct Share {
+    orders: Orders,
     /// Each with the host that writes its disk.
     moves: Vec<(Move, Option<String>)>,
     obstacles: Vec<Obstacle>,
@@ -74,14 +92,21 @@ pub struct Plan<'p> {
 }
 
 impl<'p> Plan<'p> {
-    fn empty(pool: &'p Pool, is_drain: bool) -> Plan<'p> {
-        Plan { pool, is_drain, shares: vec![Share::default(); pool.members.len()] }
+    /// Without `orders`, each member has those of its last plan.
+    fn empty(pool: &'p Pool, is_drain: bool, orders: Option<&Orders>) -> Result<Plan<'p>> {
+        pool.ensure_complete()?;
+        let share = |member| {
+            let stored = || {
+                Queue::of(member).map(|Queue { limits, included, .. }| Orders { limits, included })
+            };
+            Ok(Share { orders: orders.cloned().map_or_else(stored, Ok)?, ..Share::default() })
+        };
+        Ok(Plan { pool, is_drain, shares: pool.members.iter().map(share).collect::<Result<_>>()? })
     }
 
     /// The plan that empties all draining members.
-    pub fn drain(pool: &'p Pool, tenants: &Tenants) -> Result<Plan<'p>> {
-        let (mut plan, mut has_files) = (Plan::empty(pool, true), false);
-        pool.ensure_complete()?;
+    pub fn drain(pool: &'p Pool, tenants: &Tenants, orders: Option<&Orders>) -> Result<Plan<'p>> {
+        let (mut plan, mut has_files) = (Plan::empty(pool, true, orders)?, false);
         for (member, share) in
             pool.members.iter().zip(&mut plan.shares).filter(|(member, _)| member.is_draining)
         {
@@ -89,12 +114,14 @@ impl<'p> Plan<'p> {
             has_files |= tree::walk(member.mount()?)?.iter().any(|(_, found)| !found.is_dir());
         }
         if has_files {
-            let all = Inventory::take(pool)?;
-            let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
-            let targets = planner::drain(&all.volumes, &items);
+            let included =
+                Vec::from_iter(plan.shares.iter().map(|share| share.orders.included.clone()));
+            let mut all = Inventory::take(pool, &included)?;
+            let unreached = plan.exclude_unreached(&mut all)?;
+            let targets = plan.choose(&mut all, planner::drain)?;
             for (at, entry) in all.entries.iter().enumerate() {
                 if !matches!(targets.get(&at), Some(Some(_))) {
-                    plan.add_unmoved(entry);
+                    plan.add_unmoved(entry, unreached.as_deref());
                 }
             }
             plan.add_moves(&all, targets);
@@ -104,20 +131,117 @@ impl<'p> Plan<'p> {
 
     /// The plan that evens out the members. It moves only disks that are in no backing chain, and
     /// none of the `spared` paths.
-    pub fn balance(pool: &'p Pool, spared: &BTreeSet<PathBuf>) -> Result<Plan<'p>> {
-        let mut plan = Plan::empty(pool, false);
-        let mut all = Inventory::take(pool)?;
+    pub fn balance(pool: &'p Pool, spared: &BTreeSet<PathBuf>, limits: Limits) -> Result<Plan<'p>> {
+        let mut plan = Plan::empty(pool, false, Some(&Orders { limits, ..Orders::default() }))?;
+        let mut all = Inventory::take(pool, &[])?;
         for entry in &mut all.entries {
             let is_spared = entry.path.ancestors().any(|path| spared.contains(path));
             entry.item.is_pinned |= entry.kind != Kind::Disk || entry.after.is_some() || is_spared;
         }
-        let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
-        plan.add_moves(&all, planner::balance(&all.volumes, &items));
+        let targets = plan.choose(&mut all, planner::balance)?;
+        plan.add_moves(&all, targets);
         Ok(plan)
     }
 
-    /// Notes why an entry stays, and has the rest of its earlier move tidied up.
-    fn add_unmoved(&mut self, Entry { name, path, kind, item, obstacle, .. }: &Entry) {
+    /// Takes the room of each target that a host of a draining member lacks. Returns why, for one.
+    fn exclude_unreached(&self, all: &mut Inventory) -> Result<Option<String>> {
+        let members = || self.pool.members.iter().zip(&self.shares);
+        let sources =
+            members().filter(|(from, share)| from.is_draining && !share.orders.limits.is_forced);
+        let mut why = None;
+        for (from, _) in sources {
+            for (to, volume) in self.pool.members.iter().zip(&mut all.volumes) {
+                if !to.is_draining && !hosts_without(from, to)?.is_empty() {
+                    (volume.room, why) =
+                        (0, ensure_same_hosts(from, to).err().map(|why| why.to_string()));
+                }
+            }
+        }
+        Ok(why)
+    }
+
+    /// Lets `planner` choose until the mover's own checks and estimates have confirmed each move.
+    /// Each round examines or pins a further file.
+    fn choose(
+        &self,
+        all: &mut Inventory,
+        planner: fn(&[Volume], &[Item]) -> Targets,
+    ) -> Result<Targets> {
+        let members = &self.pool.members;
+        let unit_of =
+            |member: &Member| Ok(Room::of(&Disk::named(&member.point.join("any"))?)?.unit);
+        let is_target = |member: &&Member| {
+            !member.is_draining && member.mount().is_ok_and(|mount| !mount.is_read_only())
+        };
+        let units = members.iter().filter(is_target).map(unit_of).collect::<Result<Vec<_>>>()?;
+        let unit = units.into_iter().max().unwrap_or(1);
+        let (mut examined, mut admitted) = (BTreeSet::new(), BTreeSet::new());
+        loop {
+            let items = Vec::from_iter(all.entries.iter().map(|entry| entry.item.clone()));
+            let (targets, mut is_confirmed) = (planner(&all.volumes, &items), true);
+            for (at, to) in &targets {
+                let entry = &mut all.entries[*at];
+                let before = (entry.item.growth, entry.item.is_pinned);
+                if examined.insert(*at) {
+                    self.examine(entry, unit)?;
+                }
+                // The result depends only on the two members and the directory.
+                let key = (entry.item.member, *to, entry.name.parent().map(Path::to_owned));
+                if let Some(to) =
+                    to.filter(|_| entry.obstacle.is_none() && !admitted.contains(&key))
+                {
+                    let refusal = self.departure(entry).admit_target(&members[to]).err();
+                    admitted.extend(refusal.is_none().then_some(key));
+                    entry.obstacle = refusal.map(|why| format!("{why:#}"));
+                }
+                is_confirmed &=
+                    entry.obstacle.is_none() && before == (entry.item.growth, entry.item.is_pinned);
+            }
+            if is_confirmed {
+                return Ok(targets);
+            }
+            all.pin_chains();
+        }
+    }
+
+    fn departure<'e>(&'e self, entry: &'e Entry) -> Departure<'e> {
+        let Entry { name, kind, item, after, .. } = entry;
+        let (from, limits) =
+            (&self.pool.members[item.member], self.shares[item.member].orders.limits);
+        Departure { from, name, kind: *kind, is_in_chain: after.is_some(), limits }
+    }
+
+    /// Notes the obstacle of a file, or else its growth on a volume with this unit.
+    fn examine(&self, entry: &mut Entry, unit: u64) -> Result<()> {
+        let departure = self.departure(entry);
+        let (from, name) = (departure.from, encode(&entry.name));
+        // Its own move would pass for an obstacle, and the checks would end its pause.
+        let is_moving = || {
+            let is_running = |queued: &Move| queued.name == name && queued.is_at_work();
+            anyhow::Ok(Queue::of(from)?.moves.iter().any(is_running))
+        };
+        if entry.item.begun.is_some() && is_moving()? {
+            return Ok(());
+        }
+        let need = departure.admit().and_then(|_| match entry.kind {
+            Kind::Disk => relocate::estimate(&disk_on(from, &entry.name)?, unit),
+            _ => Ok(entry.item.size),
+        });
+        match need {
+            Ok(need) => entry.item.growth = need.saturating_sub(entry.item.size),
+            Err(_) if is_moving()? => {}
+            Err(_) if tree::if_found(entry.path.symlink_metadata())?.is_none() => {
+                entry.item.is_pinned = true;
+            }
+            Err(why) => entry.obstacle = Some(format!("{why:#}")),
+        }
+        Ok(())
+    }
+
+    /// Notes why an entry stays, and has the rest of its earlier move tidied up. `unreached`: why a
+    /// member with room takes nothing.
+    fn add_unmoved(&mut self, entry: &Entry, unreached: Option<&str>) {
+        let Entry { name, path, kind, item, obstacle, .. } = entry;
         let is_draining = |at: usize| self.pool.members[at].is_draining;
         let (share, must_leave) = (&mut self.shares[item.member], is_draining(item.member));
         if item.begun.is_some_and(is_draining) || (*kind == Kind::Original && must_leave) {
@@ -126,8 +250,9 @@ impl<'p> Plan<'p> {
         }
         let no_room = format!(
             "no member has room for up to {}, and any images that it is tied to: free space, or \
-             use `lunfs grow` or `lunfs pool add`",
-            Size(item.size + item.growth)
+             use `lunfs grow` or `lunfs pool add`{}",
+            Size(item.size + item.growth),
+            unreached.map(|why| format!(". {why}")).unwrap_or_default()
         );
         let why = obstacle.clone().or((!item.is_pinned).then_some(no_room)).filter(|_| must_leave);
         share.obstacles.extend(why.map(|why| Obstacle { path: encode(path), why }));
@@ -160,7 +285,7 @@ impl<'p> Plan<'p> {
         let mut rows = Vec::new();
         for (from, share) in self.pool.members.iter().zip(&self.shares) {
             for (entry, writer) in &share.moves {
-                rows.push(MoveRow::of(self.pool, from, entry, writer.clone()));
+                rows.push(MoveRow::of(Some(self.pool), from, entry, writer.clone()));
             }
         }
         rows
@@ -173,7 +298,7 @@ impl<'p> Plan<'p> {
 
     /// Hands it to the workers. They try again what has failed before `since_ms`. A drain replaces
     /// any balance, which would take the same room.
-    pub fn store(&self, limits: Option<Limits>, since_ms: u64) -> Result<()> {
+    pub fn store(&self, since_ms: u64) -> Result<()> {
         let is_idle = self.shares.iter().all(|share| share.moves.is_empty());
         for (member, share) in self.pool.members.iter().zip(&self.shares) {
             if member.is_draining != self.is_drain && (is_idle || !self.is_drain) {
@@ -189,7 +314,8 @@ impl<'p> Plan<'p> {
                 queue.replace(moves.collect(), since_ms);
                 queue.planned_ms = now_ms();
                 queue.obstacles = share.obstacles.len();
-                queue.limits = limits.unwrap_or(queue.limits);
+                (queue.limits, queue.included) =
+                    (share.orders.limits, share.orders.included.clone());
             })
             .context("cannot store the plan (a full member needs a few MiB, or `lunfs grow`)")?;
             if member.is_draining && share.moves.is_empty() {

@@ -33,7 +33,7 @@ pub struct Item {
     pub member: usize,
     /// Equal for the files of one VM.
     pub group: PathBuf,
-    /// Equal for images that name each other, and so must be on one member.
+    /// Equal for files that must be on one member, such as images that name each other.
     pub chain: usize,
     /// The bytes that its move frees.
     pub size: u64,

@@ -1,4 +1,4 @@
-//! The planned moves from one member, in a record on that member (docs/format.md#pools).
+//! The moves from one volume, planned or by hand, in a record on it (docs/format.md#pools).
 //!
 //! An entry is only an order: its worker takes the state of the move from the files. So an entry
 //! may be outdated or repeated.
@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::Member;
 
 const FILE: &str = "moves";
+/// The part of the queue that 0.5.0 does not know, and would drop when it rewrites [`FILE`].
+const EXTENSION: &str = "moves-2";
 /// What the entries may take of a record, of which each keeps [`FAILURE_MAX`] free.
 const BYTES_MAX: usize = 400_000;
 /// The bytes of a stored failure.
@@ -31,6 +33,9 @@ pub struct Queue {
     /// By host: the files and directories of this member that its domains name without an export.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub direct: BTreeMap<String, BTreeSet<String>>,
+    /// The directories whose files move although they belong to no VM.
+    #[serde(skip)]
+    pub included: BTreeSet<String>,
     /// The entries, in their order.
     pub moves: Vec<Move>,
 }
@@ -75,6 +80,53 @@ pub struct Move {
     pub failure: Option<String>,
     /// The time of its last failure.
     pub failed_ms: u64,
+    /// For a move by hand, which a worker only finishes or gives up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manual: Option<Manual>,
+    /// For a medium that has moved while VMs read its original: the modification time of that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lingering: Option<(i64, u32)>,
+}
+
+/// What `lunfs disk move` has begun.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manual {
+    /// The path of the new disk.
+    pub target: String,
+    /// When it has begun, since 1970.
+    pub time_ms: u64,
+}
+
+impl Move {
+    /// Whether both are entries for one move. A name has one planned move at most.
+    pub fn is(&self, other: &Move) -> bool {
+        let target = |entry: &'_ Move| entry.manual.as_ref().map(|manual| manual.target.clone());
+        self.name == other.name && target(self) == target(other)
+    }
+
+    /// Whether it belongs to the plan of a drain or a balance, which waits for it.
+    pub fn is_planned(&self) -> bool {
+        self.manual.is_none() && self.lingering.is_none()
+    }
+
+    /// Whether a command or a worker has begun it, and has reported no failure.
+    pub fn is_at_work(&self) -> bool {
+        self.host.is_some() && self.failure.is_none()
+    }
+}
+
+/// The record [`EXTENSION`].
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Extension {
+    included: BTreeSet<String>,
+    /// The entries that belong to no plan.
+    moves: Vec<Move>,
+}
+
+impl Stored for Extension {
+    const KIND: &str = "pool";
 }
 
 impl Stored for Queue {
@@ -88,31 +140,59 @@ impl Default for Limits {
 }
 
 impl Queue {
-    /// Reads the queue of a member.
+    /// Reads the queue of a volume.
     pub fn of(member: &Member) -> Result<Queue> {
-        Records::find(member.mount()?)?
-            .map_or_else(|| Ok(Queue::default()), |records| records.read(FILE))
+        let mount = member.mount()?;
+        let Some(records) = Records::<Queue>::find(mount)? else { return Ok(Queue::default()) };
+        // First: an entry goes from this record to the other, and must be seen in one.
+        let mut queue = records.read(FILE)?;
+        let extension = Records::find(mount)?.map(|records| records.read(EXTENSION));
+        queue.extend(extension.transpose()?.unwrap_or_default());
+        Ok(queue)
     }
 
-    /// Changes the queue of a member.
+    /// Changes the queue of a volume.
     pub fn change(member: &Member, change: impl FnOnce(&mut Queue)) -> Result<()> {
-        Records::create(member.mount()?)?.update(FILE, |queue| {
+        let extensions = Records::<Extension>::create(member.mount()?)?;
+        // The lock of the first record covers both.
+        Records::<Queue>::create(member.mount()?)?.update(FILE, |queue| {
+            let old = extensions.read(EXTENSION)?;
+            queue.extend(old.clone());
             change(queue);
+            let moves = queue.moves.extract_if(.., |entry| !entry.is_planned()).collect();
+            let new = Extension { included: queue.included.clone(), moves };
+            // First: after a crash in between, an entry is in both records instead of none.
+            if new != old {
+                extensions.update(EXTENSION, |stored| Ok(std::mem::replace(stored, new)))?;
+            }
             Ok(())
         })
     }
 
-    /// Changes the entry of a name, if it still has one.
-    pub fn edit(member: &Member, name: &str, edit: impl FnMut(&mut Move)) -> Result<()> {
+    fn extend(&mut self, Extension { included, moves }: Extension) {
+        self.moves.retain(|planned| !moves.iter().any(|other| other.is(planned)));
+        self.moves.splice(..0, moves);
+        self.included = included;
+    }
+
+    /// Changes an entry, if it still exists.
+    pub fn edit(member: &Member, entry: &Move, edit: impl FnMut(&mut Move)) -> Result<()> {
         Queue::change(member, |queue| {
-            queue.moves.iter_mut().filter(|entry| entry.name == name).for_each(edit);
+            queue.moves.iter_mut().filter(|stored| stored.is(entry)).for_each(edit);
         })
+    }
+
+    /// Removes an entry.
+    pub fn remove(member: &Member, entry: &Move) -> Result<()> {
+        Queue::change(member, |queue| queue.moves.retain(|stored| !stored.is(entry)))
     }
 
     /// Takes as many entries of a new plan as fit. What has begun stays, to be tidied up. A failure
     /// since `since_ms` stays too.
     pub fn replace(&mut self, mut new: Vec<Move>, since_ms: u64) {
-        for old in self.moves.drain(..).filter(|entry| entry.host.is_some()) {
+        let planned = Vec::from_iter(self.moves.extract_if(.., |entry| entry.is_planned()));
+        new.retain(|entry| !self.moves.iter().any(|kept| kept.is(entry)));
+        for old in planned.into_iter().filter(|entry| entry.host.is_some()) {
             let failure = old.failure.clone().filter(|_| old.failed_ms >= since_ms);
             match new.iter_mut().find(|entry| entry.name == old.name) {
                 Some(entry) => {
@@ -151,6 +231,7 @@ mod tests {
             rewritten(include_str!("../../../../lunfs/tests/volumes/pool-members.json"));
         assert!(label.is_binding() && label.pool.unknown.is_empty());
         rewritten::<Queue>(include_str!("../../../../lunfs/tests/volumes/pool-moves.json"));
+        rewritten::<Extension>(include_str!("../../../../lunfs/tests/volumes/pool-moves-2.json"));
     }
 
     #[test]
@@ -164,6 +245,11 @@ mod tests {
         queue.replace(vec![new("old"), new("recent")], 5);
         let tidied = Move { to: None, ..begun("given up", 0) };
         assert_eq!(queue.moves, [tidied, begun("old", 4), failed("recent", 5)]);
+        let by_hand = Move { manual: Some(Manual::default()), ..begun("old", 0) };
+        let lingering = Move { lingering: Some((1, 2)), ..begun("medium", 0) };
+        queue.moves = vec![by_hand.clone(), lingering.clone()];
+        queue.replace(vec![new("old"), new("medium")], 0);
+        assert_eq!(queue.moves, [by_hand, lingering, new("old")]);
         queue.replace(vec![new("many"); 100_000], 0);
         assert!((100..400).contains(&queue.moves.len()));
     }

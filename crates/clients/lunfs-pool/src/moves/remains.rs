@@ -1,5 +1,7 @@
 //! What keeps a member in its pool.
 
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Result, bail};
@@ -8,6 +10,8 @@ use lunfs_client::failure::refused;
 use lunfs_sys::text::encode;
 
 use super::Tenants;
+use super::queue::Queue;
+use crate::verdict::LEFT;
 use crate::{Member, Pool, tree};
 
 /// The directories outside the pool that may hold data, and what to do about them.
@@ -59,7 +63,15 @@ pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
 pub fn prepare_removal(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<()> {
     let point = encode(&member.point);
     let mut files = tree::walk(member.mount()?)?;
-    files.retain(|(_, found)| !found.is_dir());
+    // Its readers go on, and only keep the volume from being unmounted.
+    let lingering = Queue::of(member)?.moves;
+    let is_replaced = |name: &Path, found: &Metadata| {
+        let time = Some((found.mtime(), found.mtime_nsec().try_into().unwrap_or_default()));
+        lingering
+            .iter()
+            .any(|entry| entry.lingering == time && encode(name) == format!("{}{LEFT}", entry.name))
+    };
+    files.retain(|(name, found)| !found.is_dir() && !is_replaced(name, found));
     let why = match (files.first(), besides_files(pool, member, tenants)?.first()) {
         (Some((name, _)), _) => format!(
             "{point} still has files ({}, such as {}): run `lunfs pool drain {point}`",

@@ -5,21 +5,20 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::record;
 use lunfs_client::location::shown;
 use lunfs_sys::now_ms;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
 
-use super::plan::{MoveRow, Plan};
+use super::checks::ensure_same_hosts;
+use super::plan::{MoveRow, Orders, Plan};
 use super::queue::{Limits, Move, Queue};
 use super::remains::Obstacle;
-use super::worker::{Pass, Worker, note_backlog, with_rescue};
-use crate::{Member, Pool, membership};
+use super::worker::{Pass, RETRY_MS, Worker, note_backlog, with_rescue};
+use crate::{Member, Pool, membership, survey};
 
-/// The age at which a periodic worker plans a drain again, and retries a failed move.
-pub const RETRY_MS: u64 = 600_000;
 /// The bounds of the time between two passes that find work only for other machines.
 const POLL_MIN: Duration = Duration::from_millis(250);
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -35,6 +34,9 @@ record! {
         pub pending: Vec<MoveRow>,
         /// What cannot move now.
         pub obstacles: Vec<Obstacle>,
+        /// The originals of moved ISO images and cloud-init drives that VMs still read.
+        #[each("an absolute path")]
+        pub still_read: Vec<String>,
     }
 }
 
@@ -65,11 +67,12 @@ impl<'a> Run<'a> {
         Ok(Run { pool, worker, mode, report: Report::default() })
     }
 
-    /// Moves all files off the members at these mount points.
-    pub fn drain(mut self, points: &[PathBuf], limits: Limits) -> Result<Report> {
+    /// Moves the files off the members at these mount points.
+    pub fn drain(mut self, points: &[PathBuf], orders: &Orders) -> Result<Report> {
         let tenants = self.worker.tenants;
-        if !limits.is_forced {
+        if !orders.limits.is_forced {
             self.ensure_no_direct_files(points)?;
+            self.ensure_common_target(points)?;
         }
         // Before the plan: after a crash in between, a worker makes that.
         let volumes = self.set_draining(points, true)?;
@@ -79,13 +82,13 @@ impl<'a> Run<'a> {
                 |volume: &String| pool.member(volume).is_none_or(|member| member.is_draining);
             ensure!(volumes.iter().all(is_draining), "another command has called the drain off");
             let moved_before = self.report.moved.len();
-            let plan = Plan::drain(&pool, tenants)?;
-            self.execute(&plan, limits)?;
+            let plan = Plan::drain(&pool, tenants, Some(orders))?;
+            self.execute(&plan)?;
             // Only a plan without moves proves that the members are empty.
             let is_stuck = round > 0 && self.report.moved.len() == moved_before;
             let has_failures = self.report.obstacles.len() > plan.obstacles().len();
             if is_stuck && !has_failures && self.report.pending.is_empty() {
-                self.report.pending = Plan::drain(&pool, tenants)?.rows();
+                self.report.pending = Plan::drain(&pool, tenants, Some(orders))?.rows();
             }
             if plan.rows().is_empty() || is_stuck || !self.report.pending.is_empty() {
                 break;
@@ -112,7 +115,7 @@ impl<'a> Run<'a> {
             .iter()
             .map(|(entry, row)| decode(&format!("{}/{}", row.from, entry.name)).into());
         let spared = failed.chain((self.worker.tenants.direct_files)().into_keys()).collect();
-        self.execute(&Plan::balance(&pool, &spared)?, limits)?;
+        self.execute(&Plan::balance(&pool, &spared, limits)?)?;
         self.end()
     }
 
@@ -145,6 +148,20 @@ impl<'a> Run<'a> {
         )
     }
 
+    /// Fails if no member that could take the files is mounted by all hosts of those that drain.
+    fn ensure_common_target(&self, points: &[PathBuf]) -> Result<()> {
+        let (sources, others): (Vec<_>, Vec<_>) =
+            self.pool.members.iter().partition(|member| points.contains(&member.point));
+        let mut last = Ok(());
+        for to in others.into_iter().filter(|member| !member.is_draining) {
+            last = sources.iter().try_for_each(|from| ensure_same_hosts(from, to));
+            if last.is_ok() {
+                break;
+            }
+        }
+        last.context("nothing was done")
+    }
+
     /// Returns the identities of the members. A dry run changes them only in memory.
     fn set_draining(&mut self, points: &[PathBuf], is_draining: bool) -> Result<Vec<String>> {
         let mut volumes = Vec::new();
@@ -159,11 +176,11 @@ impl<'a> Run<'a> {
     }
 
     /// Stores a plan, and follows it.
-    fn execute(&mut self, plan: &Plan<'_>, limits: Limits) -> Result<()> {
+    fn execute(&mut self, plan: &Plan<'_>) -> Result<()> {
         self.report.pending = plan.rows();
         self.report.obstacles = plan.obstacles();
         if self.mode != Mode::DryRun {
-            plan.store(Some(limits), self.worker.since_ms)?;
+            plan.store(self.worker.since_ms)?;
         }
         self.follow()
     }
@@ -177,7 +194,9 @@ impl<'a> Run<'a> {
         loop {
             self.pool = self.pool.reload()?;
             self.pool.ensure_complete()?;
-            let Pass { mut done, pending, is_busy, failed } = self.worker.pass(&self.pool)?;
+            let Pass { mut done, pending, is_busy, failed, lingering } =
+                self.worker.pass(&self.pool)?;
+            self.report.still_read = lingering;
             awaited.retain(|row| done.iter().chain(&pending).all(|other| other.name != row.name));
             done.extend(awaited.into_iter().filter(has_arrived).inspect(self.worker.report));
             if is_busy || !done.is_empty() {
@@ -208,12 +227,12 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The entries of all queues.
+/// The planned entries of all queues.
 fn queued(pool: &Pool) -> Result<Vec<(Move, MoveRow)>> {
     let mut all = Vec::new();
     for from in &pool.members {
-        for entry in Queue::of(from)?.moves {
-            let row = MoveRow::of(pool, from, &entry, entry.host.clone());
+        for entry in Queue::of(from)?.moves.into_iter().filter(Move::is_planned) {
+            let row = MoveRow::of(Some(pool), from, &entry, entry.host.clone());
             all.push((entry, row));
         }
     }
@@ -226,12 +245,31 @@ fn has_arrived(row: &MoveRow) -> bool {
     named.find().is_ok_and(|(located, _)| Some(shown(located.point)) == row.to)
 }
 
-/// Makes this machine's share of the planned moves of a pool, and renews the plan of a drain.
-/// `report` also gets the moves before a failure.
-pub fn work(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Result<()> {
-    with_rescue(pool, worker.tenants, || pass_and_plan(pool, worker, report))
+/// Makes this machine's share of the queued moves of all volumes, and renews the plans of drains.
+/// Returns whether it could go through all queues; each that it could not is named on stderr.
+pub fn work(worker: &Worker<'_>, report: &mut Report) -> Result<bool> {
+    let pools = crate::all()?;
+    let mut others = survey::writable_volumes()?;
+    others.retain(|volume| pools.iter().all(|pool| pool.member(&volume.volume).is_none()));
+    let mut failures = Vec::new();
+    with_rescue(worker, || {
+        for volume in &others {
+            let mut pass = Pass::default();
+            let result = worker.go_through(None, volume, &mut pass);
+            failures.extend(result.with_context(|| shown(&volume.point)).err());
+            report.moved.extend(pass.done);
+            report.obstacles.extend(pass.failed);
+        }
+        for pool in &pools {
+            let result = pass_and_plan(pool, worker, report);
+            failures.extend(result.with_context(|| format!("the pool {}", pool.record.name)).err());
+        }
+    });
+    failures.iter().for_each(|why| errln!("{why:#}"));
+    Ok(failures.is_empty())
 }
 
+/// `report` also gets the moves before a failure.
 fn pass_and_plan(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Result<()> {
     // Before a new plan, which takes time: a guest may wait for the end of a move.
     let mut pass = worker.pass(pool)?;
@@ -247,11 +285,12 @@ fn pass_and_plan(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Resul
         pool.complete_change()?;
     }
     if may_plan && pool.members.iter().any(needs_plan) {
-        Plan::drain(pool, worker.tenants)?.store(None, worker.since_ms)?;
+        Plan::drain(pool, worker.tenants, None)?.store(worker.since_ms)?;
         pass = worker.pass(pool)?;
     }
     report.moved.extend(pass.done);
     report.pending.extend(pass.pending);
     report.obstacles.extend(pass.failed);
+    report.still_read.extend(pass.lingering);
     Ok(())
 }

@@ -1,22 +1,22 @@
 //! One planned move: what it needs next follows from what the members have.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::{ErrorKind, request};
+use lunfs_api::ErrorKind;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::failure_of;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate::{self, MoveRequest};
-use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use super::domains;
-use super::finish::{disk_on, finish_disk, users_of};
-use super::plain::{self, Side};
+use super::checks::{Departure, other_user, users_of};
+use super::finish::{disk_on, finish_disk, is_mounted_by};
+use super::inventory::{Kind, STILL_READ};
+use super::orphans;
+use super::plain::{self, Ending, Side, Time};
 use super::queue::{Limits, Move, Queue};
 use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState};
 use crate::{Member, Pool, tree};
@@ -26,9 +26,20 @@ pub enum Outcome {
     Moved,
     /// Nothing is left to do.
     Obsolete,
+    /// A medium has moved, but VMs still read its original, which has this time.
+    Lingers(Time),
     /// It is for this host, or follows another entry.
     Waits(Option<String>),
     Locked,
+}
+
+impl From<Ending> for Outcome {
+    fn from(ending: Ending) -> Outcome {
+        match ending {
+            Ending::Complete => Outcome::Moved,
+            Ending::Lingering(time) => Outcome::Lingers(time),
+        }
+    }
 }
 
 /// What an entry needs next.
@@ -99,6 +110,9 @@ impl Task<'_> {
     pub fn run(&self) -> Result<Outcome> {
         let Task { pool, from, name, .. } = self;
         let members = &pool.members;
+        if let Some(compared) = self.entry.lingering {
+            return self.release(compared);
+        }
         if tree::directory(from.mount()?, self.dir())?.is_some() && self.side(from)?.has(LEAVING)? {
             plain::undo(&self.side(from)?)?;
         }
@@ -109,11 +123,12 @@ impl Task<'_> {
         match action_for(&states, at) {
             EntryAction::FinishDisk(to) => match self.waiting_host()? {
                 Some(host) => Ok(Outcome::Waits(Some(host))),
-                None => finish_disk(from, &members[to], name).map(|()| Outcome::Moved),
+                None => finish_disk(&disk_on(from, name)?, &disk_on(&members[to], name)?, true)
+                    .map(|()| Outcome::Moved),
             },
             EntryAction::FinishFile(to) => {
                 let (old, new) = (self.side(from)?, self.side(&members[to])?);
-                plain::conclude(&old, &new).map(|()| Outcome::Moved)
+                plain::conclude(&old, &new).map(Outcome::from)
             }
             // A machine that lacks a member must not fail the moves that others can make.
             _ if is_any_down => Ok(Outcome::Waits(None)),
@@ -132,6 +147,7 @@ impl Task<'_> {
                 "its move has committed, but no member has the new file: repeat the command that \
                  has moved it, or see docs/pools.md"
             ),
+            EntryAction::Duplicate(other) if states[other] == NameState::Left => bail!(STILL_READ),
             EntryAction::Duplicate(other) => bail!(
                 "{} has that name too: finish its move, or rename or delete one of them",
                 encode(&members[other].point)
@@ -140,89 +156,87 @@ impl Task<'_> {
         }
     }
 
+    /// Deletes the original of a medium once its readers have ended. The copy may be gone by then,
+    /// as with its VM.
+    fn release(&self, compared: Time) -> Result<Outcome> {
+        let has_directory = tree::directory(self.from.mount()?, self.dir())?.is_some();
+        if !has_directory || !self.side(self.from)?.has(LEFT)? {
+            return Ok(Outcome::Obsolete);
+        }
+        let to = self.entry.begun.as_ref().and_then(|volume| self.pool.member(volume));
+        let to = to.with_context(|| {
+            format!("its new member is lost: rename {}{LEFT}, or delete it", self.entry.name)
+        })?;
+        if to.reached.is_err() {
+            return Ok(Outcome::Lingers(compared));
+        }
+        plain::delete_original(&self.side(self.from)?, compared).map(Outcome::from)
+    }
+
     /// The other host that has suspended the exports of a moved disk, while that is mounted.
     fn waiting_host(&self) -> Result<Option<String>> {
         let disk = disk_on(self.from, &self.name)?;
         let had_exports = disk.history()?.role.is_some_and(|role| !role.exports.is_empty());
-        let mounts = disk.call(request::Lease { holds: None })?.mounts;
-        let is_there =
-            |host: &String| had_exports && mounts.iter().any(|mount| mount.host == *host);
-        let mut hosts =
-            self.entry.host.clone().filter(is_there).into_iter().chain(users_of(&disk)?);
-        Ok(hosts.find(|host| *host != self.host))
-    }
-
-    /// The other host that alone uses a disk.
-    fn user(&self, disk: &Disk) -> Result<Option<String>> {
-        let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
-        let mut users = match writer {
-            // Any failure leads to the costlier question, which reports its own errors.
-            None if disk.check(Operation::Move).is_err() => Vec::from_iter(users_of(disk)?),
-            writer => Vec::from_iter(writer),
+        let mover = match &self.entry.host {
+            Some(host) if had_exports && is_mounted_by(self.from, host)? => Some(host.clone()),
+            _ => None,
         };
-        let hosts = users.join(" and ");
-        ensure!(users.len() < 2, "the hosts {hosts} use it: bring its VMs to one machine");
-        Ok(users.pop().filter(|host| *host != self.host))
+        Ok(mover.into_iter().chain(users_of(&disk)?).find(|host| *host != self.host))
     }
 
     fn begin(&self, states: &[NameState], own: &NameState) -> Result<Outcome> {
-        use NameState::{Down, File, Left, Link, Moved};
+        use NameState::{Down, Left, Moved};
         // Unfinished copies are deleted below, so none may be that of a committed move.
-        assert!(matches!(own, File | NameState::Disk(_) | Link { .. }), "the source has the file");
+        let kind = match own {
+            NameState::Disk(_) => Kind::Disk,
+            NameState::File => Kind::Plain,
+            NameState::Link { .. } => Kind::Link,
+            _ => unreachable!("the source has the file"),
+        };
         assert!(!states.iter().any(|state| matches!(state, Down(_) | Left | Moved(_))));
-        let Task { pool, from, ref name, entry, .. } = *self;
+        let Task { pool, from, ref name, entry, limits, .. } = *self;
         let to = entry.to.as_ref().and_then(|volume| pool.member(volume));
         let to = to.filter(|to| !to.is_draining && (from.is_draining || !entry.is_drain));
         // With both, the copy of an earlier move may be all that is left of another file.
         ensure!(!self.side(from)?.has(LEFT)?, "{}{LEFT} is an older file of that name", entry.name);
+        let disk = (kind == Kind::Disk).then(|| disk_on(from, name)).transpose()?;
         for (member, state) in pool.members.iter().zip(states) {
             match state {
                 NameState::Arriving => self.side(member)?.remove(ARRIVING)?,
                 NameState::Partial(_) if to.is_none_or(|to| to.volume != member.volume) => {
-                    relocate::abort(&disk_on(from, name)?, &disk_on(member, name)?)?;
+                    orphans::give_up(&disk_on(from, name)?, Some(&disk_on(member, name)?))?;
                 }
                 _ => {}
             }
         }
-        let Some(to) = to else { return Ok(Outcome::Obsolete) };
-        let disk = matches!(own, NameState::Disk(_)).then(|| disk_on(from, name)).transpose()?;
-        let user = disk.as_ref().map(|disk| self.user(disk)).transpose()?.flatten();
+        let Some(to) = to else {
+            // Its unfinished copy may be on a member that is lost.
+            disk.iter().try_for_each(relocate::free_snapshots)?;
+            return Ok(Outcome::Obsolete);
+        };
+        // Only the host of its guest can make all checks.
+        let user = disk.as_ref().map(|disk| other_user(disk, &self.host)).transpose()?.flatten();
         if user.is_some() || self.awaits_base(to)? {
             return Ok(Outcome::Waits(user));
         }
-        if !self.limits.is_forced {
-            domains::ensure_not_direct(from, name)?;
+        let departure = Departure { from, name, kind, is_in_chain: entry.after.is_some(), limits };
+        if let Some(user) = departure.admit()? {
+            return Ok(Outcome::Waits(Some(user)));
         }
         let _stays = pool.hold(to)?;
+        pool.create_directory(to, self.dir(), Some(from))?;
+        departure.admit_target(to)?;
         // Before the move: after a crash, only this tells on which machine a guest waits.
-        Queue::edit(from, &entry.name, |stored| {
+        Queue::edit(from, entry, |stored| {
             (stored.host, stored.failure) = (Some(self.host.clone()), None);
             stored.begun = Some(to.volume.clone());
         })?;
-        pool.create_directory(to, self.dir(), Some(from))?;
-        self.ensure_same_access(to)?;
-        match (disk, own) {
-            (Some(disk), _) => return self.move_disk(&disk, &disk_on(to, name)?),
-            (_, NameState::Link { .. }) => plain::move_link(&self.side(from)?, &self.side(to)?)?,
-            _ => plain::move_file(&self.side(from)?, &self.side(to)?, &self.options)?,
+        let (old, new) = (&self.side(from)?, &self.side(to)?);
+        match disk {
+            Some(disk) => self.move_disk(&disk, &disk_on(to, name)?),
+            None if kind == Kind::Link => plain::move_link(old, new).map(|()| Outcome::Moved),
+            None => plain::move_file(old, new, &self.options).map(Outcome::from),
         }
-        Ok(Outcome::Moved)
-    }
-
-    /// The directories above a file decide who reaches it.
-    fn ensure_same_access(&self, to: &Member) -> Result<()> {
-        let access =
-            |dir: &Path| dir.metadata().map(|found| (found.uid(), found.gid(), found.mode()));
-        for dir in self.dir().ancestors() {
-            let [old, new] = [self.from, to].map(|member| member.point.join(dir));
-            ensure!(
-                access(&old)? == access(&new)?,
-                "give {} the owner and mode of {}",
-                encode(new),
-                encode(old)
-            );
-        }
-        Ok(())
     }
 
     /// Whether a file that an image names has yet to reach the target.
@@ -247,9 +261,10 @@ impl Task<'_> {
         let pause_max = Duration::from_millis(pause_max_ms);
         // Images may be parted for a while, since the others follow.
         let is_forced = self.entry.after.is_some();
-        let request = MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true };
-        let ignores_unreadable_images = self.limits.is_forced;
-        let options = Options { is_forced, ignores_unreadable_images, ..self.options.clone() };
+        let begin = &|| Ok(());
+        let request =
+            MoveRequest { source, to, pause_max, assume_reconnect, keeps_name: true, begin };
+        let options = Options { is_forced, ..self.options.clone() };
         match relocate::relocate(&request, &options) {
             Ok(done) => drop(done.warning.inspect(|warning| errln!("{}: {warning}", to.shown()))),
             // The unfinished disk would keep the target's guests at the margin.
@@ -260,7 +275,7 @@ impl Task<'_> {
             }
             // Its VM may have started elsewhere meanwhile.
             Err(error) => {
-                let Ok(Some(host)) = self.user(source) else { return Err(error) };
+                let Ok(Some(host)) = other_user(source, &self.host) else { return Err(error) };
                 return Ok(Outcome::Waits(Some(host)));
             }
         }

@@ -18,6 +18,18 @@ use crate::types::{Boxed, FileId, FileKind, NewFile, RenameMode};
 /// Maximum number of ancestors that the cycle check follows.
 const DEPTH_MAX: usize = 4096;
 
+/// A rename before its names are looked up.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    dir: FileId,
+    name: &'a [u8],
+    to_dir: FileId,
+    to_name: &'a [u8],
+    mode: RenameMode,
+    /// The exports of a plain file do not refuse it.
+    passes_exports: bool,
+}
+
 struct Rename<'a> {
     dir: FileId,
     name: &'a [u8],
@@ -71,6 +83,22 @@ impl Directories {
         })
     }
 
+    /// Like `rename_uncached`, for the original of a move. If that is a plain file, its exports go
+    /// on serving it under the new name.
+    pub fn rename_original<'a>(
+        &'a self,
+        dir: FileId,
+        name: &'a [u8],
+        to_name: &'a [u8],
+    ) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _revoked = self.locks.revoke_files(&[dir]).await;
+            let mode = RenameMode::NoReplace;
+            let request = Request { dir, name, to_dir: dir, to_name, mode, passes_exports: true };
+            self.rename_patiently(request).await.map(drop)
+        })
+    }
+
     /// Like `rename`. Returns the files that the two names had.
     pub fn rename_files<'a>(
         &'a self,
@@ -80,6 +108,14 @@ impl Directories {
         to_name: &'a [u8],
         mode: RenameMode,
     ) -> Boxed<'a, Result<(FileId, Option<FileId>)>> {
+        self.rename_patiently(Request { dir, name, to_dir, to_name, mode, passes_exports: false })
+    }
+
+    fn rename_patiently<'a>(
+        &'a self,
+        request: Request<'a>,
+    ) -> Boxed<'a, Result<(FileId, Option<FileId>)>> {
+        let Request { dir, name, to_dir, to_name, mode, passes_exports } = request;
         Box::pin(async move {
             self.options.ensure_writable()?;
             Self::validate_length(name)?;
@@ -95,7 +131,7 @@ impl Directories {
                             .with_view(to_dir, async |v| self.find(v, to_name).await)
                             .await?;
                         let op = Rename { dir, name, from, to_dir, to_name, to, mode };
-                        if self.try_rename(&op).await? {
+                        if self.try_rename(&op, passes_exports).await? {
                             return Ok((from, to));
                         }
                     }
@@ -106,7 +142,7 @@ impl Directories {
     }
 
     /// Makes one attempt. Returns `false` if either entry changed since it was looked up.
-    async fn try_rename(&self, op: &Rename<'_>) -> Result<bool> {
+    async fn try_rename(&self, op: &Rename<'_>, passes_exports: bool) -> Result<bool> {
         let is_dir = self.is_directory(op.from).await?
             || (op.mode == RenameMode::Exchange
                 && match op.to {
@@ -142,7 +178,9 @@ impl Directories {
         if !unchanged {
             return Ok(false);
         }
-        if op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange {
+        let is_admitted = passes_exports && self.inodes.current_ref(op.from).top.is_none();
+        let has_effect = op.to.is_none() || op.mode.replaces() || op.mode == RenameMode::Exchange;
+        if has_effect && !is_admitted {
             for file in [op.from].into_iter().chain(op.to).filter(|_| op.to != Some(op.from)) {
                 let is_removed = file != op.from && op.mode.replaces();
                 let operation = if is_removed { Operation::Unlink } else { Operation::Rename };

@@ -147,6 +147,14 @@ impl Server {
         Ok(is_resized.then(|| ResizedDisk { path: path.into(), size, allocated, snapshots: None }))
     }
 
+    pub(super) async fn rename_original(&self, path: &str, name: &str) -> Outcome<Done> {
+        let ((dir, old), new) = (self.parent(path).await?, decode(name).into_vec());
+        let renamed = self.volume.dirs.rename_original(dir.id, &old, &new);
+        renamed.await.map_err(|e| self.with_context(path, e))?;
+        self.sync_change(dir.id).await?;
+        Ok(Done)
+    }
+
     pub(super) async fn delete_original(&self, path: &str, modified: (i64, u32)) -> Outcome<Done> {
         let ((dir, name), (seconds, nanos)) = (self.parent(path).await?, modified);
         let deleted = self.volume.dirs.delete_original(dir.id, &name, Timestamp { seconds, nanos });
@@ -281,7 +289,11 @@ impl Server {
         name: &str,
         snapshot: Option<String>,
     ) -> Outcome<Done> {
-        let disk = self.find_disk(path).await?.id;
+        // A VM may start on a plain file too.
+        let disk = match name == Operation::Start.name() {
+            true => self.find_regular(path).await?,
+            false => self.find_disk(path).await?.id,
+        };
         let Some(&operation) = Operation::ALL.iter().find(|known| known.name() == name) else {
             let why = format!("no operation {name:?}");
             return Err(RequestError::new(ErrorKind::UnknownRequest, why));
@@ -293,6 +305,10 @@ impl Server {
             }
             // Only damage refuses these, so the disk's lock stays with its guest.
             (Operation::ReadSnapshot | Operation::Promote, _) => {}
+            (Operation::Start, _) => {
+                self.admit(path, disk, operation).await?;
+                return Ok(Done);
+            }
             _ => self.admit(path, disk, operation).await?,
         }
         self.admit_data(path, disk, operation, snapshot.as_deref()).await?;

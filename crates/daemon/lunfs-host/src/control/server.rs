@@ -339,6 +339,9 @@ impl Server {
             Request::ListenAgain { socket } => {
                 respond::<request::ListenAgain>(self.listen_again(&socket).await)
             }
+            Request::RenameOriginal { path, name } => {
+                respond::<request::RenameOriginal>(self.rename_original(&path, &name).await)
+            }
             Request::DeleteOriginal { path, modified } => {
                 respond::<request::DeleteOriginal>(self.delete_original(&path, modified).await)
             }

@@ -20,6 +20,8 @@ use lunfs_terminal::time;
 use crate::commands::transfer::{self, report};
 
 const LEFT: &str = "the same command resumes the work, and with --abort removes what is left";
+const LEFT_OF_MOVE: &str =
+    "the same command resumes the work, until lunfs-pool.timer removes what is left";
 
 /// The arguments of `disk copy`.
 #[derive(Args)]
@@ -88,6 +90,7 @@ impl Destination {
         &self,
         [source, to]: [&Path; 2],
         what: &str,
+        options: Options,
         abort: fn(&Disk, &Disk) -> Result<()>,
         work: impl FnOnce(&Disk, &Disk, &Options) -> Result<Summary>,
     ) -> Result<ExitCode> {
@@ -95,7 +98,6 @@ impl Destination {
         // An abort also works with a source that is gone or damaged.
         let find = if self.abort && !source.exists() { Disk::named } else { Disk::find };
         let source = find(source)?;
-        let options = transfer::options(self.rate, LEFT)?;
         let (is_forced, accepts_damage) = (self.force, self.force);
         let options = Options { offload: self.offload, is_forced, accepts_damage, ..options };
         let what = format!("{what} {}", source.shown());
@@ -118,10 +120,12 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
     let from = resolve::real(&source.disk)?;
     let size = from.metadata().map_or(0, |metadata| metadata.len());
     let new = resolve::place(&to.path_for(&source.disk), size)?;
+    let options = transfer::options(to.rate, LEFT)?;
     if *instant {
         return to.run(
             [&from, &new],
             "is an instant copy of",
+            options,
             copy::abort,
             |source, to, options| {
                 // A signal in between would leave the clone that is to be its source.
@@ -136,7 +140,7 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
             },
         );
     }
-    to.run([&from, &new], "is a copy of", copy::abort, |source, to, options| {
+    to.run([&from, &new], "is a copy of", options, copy::abort, |source, to, options| {
         copy::copy(
             &copy::CopyRequest { source, snapshot, to, with_snapshots, with_traits: true },
             options,
@@ -149,12 +153,10 @@ pub fn relocate(Move { source, to, max_pause, assume_reconnect }: &Move) -> Resu
     if let Some(code) = to.waiting.detach(JobKind::Move, to.json)? {
         return Ok(code);
     }
-    let (pause_max, assume_reconnect) = (*max_pause, *assume_reconnect);
+    let limits = manual::Limits { pause_max: *max_pause, assume_reconnect: *assume_reconnect };
+    let options = transfer::options_of_moves(to.rate, LEFT_OF_MOVE)?;
     let [from, new] = manual::ends(source, &to.path, to.path_for(source))?;
-    to.run([&from, &new], "replaces", relocate::abort, |source, to, options| {
-        let within_pool = manual::admit(source, to)?;
-        let keeps_name = within_pool.is_some();
-        let order = relocate::MoveRequest { source, to, pause_max, assume_reconnect, keeps_name };
-        relocate::relocate(&order, options)
+    to.run([&from, &new], "replaces", options, manual::abort, |source, to, options| {
+        manual::run(source, to, limits, options)
     })
 }

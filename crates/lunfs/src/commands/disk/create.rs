@@ -119,12 +119,18 @@ pub fn run(options: &Create) -> Result<ExitCode> {
             if snapshot_at(from).is_some() {
                 bail!("`lunfs disk copy --instant` copies a snapshot; nothing was done");
             }
-            new.import_instantly(from, &options.import_options()?, options.source_is_frozen)?
+            new.import_instantly(
+                &resolve::image(from)?,
+                &options.import_options()?,
+                options.source_is_frozen,
+            )?
         }
         (Some(from), None) if is_thin && copy_snapshot(from, real)? => {
             location::call(&mount, request::Disk { path, space: false })?
         }
         (Some(from), _) => {
+            let from =
+                &if snapshot_at(from).is_some() { from.clone() } else { resolve::image(from)? };
             let size = new.import(from, options.import_options()?)?;
             describe(&mount, dir, &path, size)
         }

@@ -83,6 +83,7 @@ pub fn fill(options: &Fill) -> Result<ExitCode> {
         source = Some(Box::new(moved));
     } else if let [from, more @ ..] = &options.from[..] {
         ensure!(more.is_empty(), "a disk has only one image; nothing was done");
+        let from = &resolve::image(from)?;
         let format = options.from_format.as_deref().map(driver_of).transpose()?;
         let declared = ImportOptions {
             format,

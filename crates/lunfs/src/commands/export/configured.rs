@@ -163,7 +163,7 @@ fn at_socket<'a>(line: &Single, exports: &'a [Export]) -> Option<&'a Export> {
 
 fn is_expected_on(line: &Single, mount: &Mount) -> bool {
     let common = line.common();
-    match control::containing_mount(&common.path.disk).ok().flatten() {
+    match mount_as_written(&common.path.disk) {
         Some(on) => on.device == mount.device,
         // A link into a mount, a typing error, or a volume that is not mounted.
         None => fs::symlink_metadata(line.address()).is_err_and(|e| !is_denied(&e)),
@@ -189,13 +189,18 @@ pub fn start_on(point: &Path) {
     }
 }
 
+/// The mount that a path is below, or the member of its pool to which that file has moved.
+fn mount_as_written(disk: &Path) -> Option<Mount> {
+    let written = control::containing_mount(disk).ok()??;
+    let moved = resolve::point(disk).ok().and_then(|real| control::containing_mount(&real).ok()?);
+    moved.or(Some(written))
+}
+
 /// Tries the path as written first: resolving it may wait for another mount. `None` also after an
 /// error: `export all` then names it, and `status` reports the line as missing.
 fn mount_of(export: &Single) -> Option<Mount> {
     let disk = &export.common().path.disk;
-    control::containing_mount(disk)
-        .ok()?
-        .or_else(|| resolve::file(disk).ok().map(|(mount, _)| mount))
+    mount_as_written(disk).or_else(|| resolve::file(disk).ok().map(|(mount, _)| mount))
 }
 
 /// Returns `None` if the file is exported at this socket already, as the line says.

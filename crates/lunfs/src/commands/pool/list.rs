@@ -9,7 +9,7 @@ use lunfs_api::watch::Rates;
 use lunfs_client::location::shown;
 use lunfs_client::monitor::Target;
 use lunfs_pool::record::Record;
-use lunfs_pool::{Member, Pool, membership};
+use lunfs_pool::{Member, Pool, resolve};
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
 
@@ -76,7 +76,7 @@ record! {
 /// Lists the pools.
 pub fn run(Options { pool, json }: &Options) -> Result<ExitCode> {
     let pools = match pool {
-        Some(name) => vec![membership::called(lunfs_pool::all()?, name)?],
+        Some(name) => vec![resolve::pool(name)?],
         None => lunfs_pool::all()?,
     };
     print(&pools, *json, "this machine knows no pool")

@@ -1,6 +1,6 @@
 //! `lunfs pool drain`, `lunfs pool balance` and `lunfs pool work`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use lunfs_cli::transfer::Rate;
 use lunfs_client::location::shown;
 use lunfs_ha::pools::TENANTS;
 use lunfs_mover::job::Options;
-use lunfs_pool::moves::plan::MoveRow;
+use lunfs_pool::moves::plan::{MoveRow, Orders};
 use lunfs_pool::moves::queue::Limits;
 use lunfs_pool::moves::remains::Obstacle;
-use lunfs_pool::moves::run::{self, Mode, RETRY_MS, Run};
-use lunfs_pool::moves::worker::Worker;
-use lunfs_pool::{Pool, membership};
+use lunfs_pool::moves::run::{self, Mode, Run};
+use lunfs_pool::moves::worker::{RETRY_MS, Worker};
+use lunfs_pool::{Pool, resolve};
 use lunfs_sys::now_ms;
-use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
@@ -33,8 +33,12 @@ pub struct Drain {
     /// Mount points of the members
     #[arg(required = true)]
     dirs: Vec<PathBuf>,
-    /// Even if a domain names a file there without an export, or an image that may need a disk
-    /// cannot be read
+    /// Also move the files below this directory that belong to no VM, although their users will
+    /// not find them; may be repeated
+    #[arg(long, value_name = "DIR")]
+    include: Vec<PathBuf>,
+    /// Even if a domain names a file there without an export, a host has not mounted the target, or
+    /// an image that may need a disk cannot be read
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -44,7 +48,7 @@ pub struct Drain {
 /// The arguments of `pool balance`.
 #[derive(Args)]
 pub struct Balance {
-    /// Name of the pool
+    /// Name of the pool, or any path in it
     pool: String,
     #[command(flatten)]
     how: How,
@@ -125,14 +129,20 @@ fn print(output: &Output, json: bool, done: &str) {
     if json {
         return out::json(output);
     }
-    let Output { pending, obstacles, .. } = output;
+    let Output { pending, obstacles, still_read, .. } = output;
     pending.iter().for_each(|row| outln!("to move: {}", row.text()));
     if !pending.is_empty() {
         let size = Size(pending.iter().map(|row| row.size).sum());
         let growth = Size(pending.iter().map(|row| row.growth).sum());
-        outln!("in all: {size}, and clones grow by up to {growth}");
+        outln!("in all: {size}, and they grow by up to {growth}");
     }
     obstacles.iter().for_each(|Obstacle { path, why }| outln!("cannot move: {path}: {why}"));
+    for path in still_read {
+        outln!(
+            "still read: {path}: before you unmount, eject it or migrate its VMs, or if it \
+             has none, end its export"
+        );
+    }
     if pending.is_empty() && obstacles.is_empty() && !done.is_empty() {
         outln!("{done}");
     }
@@ -145,7 +155,7 @@ fn print_moved(row: &MoveRow, json: bool) {
 }
 
 /// Moves all files off members.
-pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
+pub fn drain(Drain { dirs, include, force, how }: &Drain) -> Result<ExitCode> {
     let points = super::points(dirs)?;
     let listed = Vec::from_iter(points.iter().map(shown)).join(" ");
     let has_all = |pool: &Pool| {
@@ -153,7 +163,8 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
     };
     let pool = lunfs_pool::all()?.into_iter().find(has_all);
     let pool = pool.with_context(|| format!("no pool has members at {listed}"))?;
-    let options = transfer::options(how.rate, LEFT)?;
+    let included = include.iter().map(|dir| directory_in(&pool, dir)).collect::<Result<_>>()?;
+    let options = transfer::options_of_moves(how.rate, LEFT)?;
     let report = |row: &MoveRow| print_moved(row, how.json);
     let run = how.run(pool, &options, &report)?;
     if how.undo {
@@ -161,34 +172,39 @@ pub fn drain(Drain { dirs, force, how }: &Drain) -> Result<ExitCode> {
             how.conclude(&run.undo_drain(&points)?, &format!("no longer draining: {listed}"))
         );
     }
-    let output = run.drain(&points, how.limits(*force))?;
+    let output = run.drain(&points, &Orders { limits: how.limits(*force), included })?;
     Ok(how.conclude(&output, &format!("no file is left; next: lunfs pool remove {listed}")))
+}
+
+/// The name of a directory in a pool.
+fn directory_in(pool: &Pool, dir: &Path) -> Result<String> {
+    let found = resolve::locate(&dir.canonicalize().unwrap_or_else(|_| dir.into()))?;
+    let found =
+        found.filter(|found| found.named.pool.record.id == pool.record.id && found.path.is_dir());
+    let none = || format!("{} is no directory of the pool {}", shown(dir), pool.record.name);
+    Ok(shown(found.with_context(none)?.named.name))
 }
 
 /// Evens out the used space, or resumes the moves that are queued.
 pub fn balance(Balance { pool, how }: &Balance) -> Result<ExitCode> {
-    let pool = membership::called(lunfs_pool::all()?, pool)?;
-    let options = transfer::options(how.rate, LEFT)?;
+    let pool = resolve::pool(pool)?;
+    let options = transfer::options_of_moves(how.rate, LEFT)?;
     let report = |row: &MoveRow| print_moved(row, how.json);
     let run = how.run(pool, &options, &report)?;
     let output = if how.undo { run.undo_balance()? } else { run.balance(how.limits(false))? };
     Ok(how.conclude(&output, "nothing is left to move"))
 }
 
-/// Makes this machine's share of the planned moves of all pools.
+/// Makes this machine's share of the queued moves of all volumes.
 pub fn work(Work { json }: &Work) -> Result<ExitCode> {
-    let options = &transfer::options(Rate::default(), "the next pass resumes")?;
+    let options = &transfer::options_of_moves(Rate::default(), "the next pass resumes")?;
     let since_ms = now_ms().saturating_sub(RETRY_MS);
     let report = &|row: &MoveRow| print_moved(row, *json);
     let worker = Worker { options, tenants: &TENANTS, since_ms, report };
     let mut output = Output::default();
-    let mut code = ExitCode::SUCCESS;
-    for pool in lunfs_pool::all()? {
-        if let Err(why) = run::work(&pool, &worker, &mut output) {
-            errln!("the pool {}: {why:#}", pool.record.name);
-            code = ExitCode::FAILURE;
-        }
-    }
+    let is_complete = run::work(&worker, &mut output)?;
+    // The timer would log them every minute.
+    output.still_read.retain(|_| *json);
     print(&output, *json, "");
-    Ok(code)
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -8,15 +8,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Result;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
+use lunfs_api::record;
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
-use lunfs_api::{ErrorKind, record};
-use lunfs_client::failure::{CouldNotRun, is_refused_by, is_reply};
+use lunfs_client::failure::{CouldNotRun, is_refused_by};
 use lunfs_client::location::{self, shown};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
 use lunfs_mover::prune::{Choice, Retention};
 use lunfs_pool::disks::delete;
 use lunfs_pool::disks::list::{self, Listing};
+use lunfs_pool::resolve::{self, Target};
 use lunfs_rules::disk_state::Condition;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -89,8 +90,8 @@ impl Outcome {
 struct Pruning<'o> {
     options: &'o Options,
     retention: Retention,
-    /// The disks that are done. One may be named twice, or also by its directory.
-    disks: BTreeSet<String>,
+    /// The disks that are done, by device and path. One may be named twice, in any spelling.
+    disks: BTreeSet<((u32, u32), String)>,
     rows: Vec<Row>,
     is_complete: bool,
 }
@@ -140,22 +141,27 @@ impl Pruning<'_> {
     }
 
     fn prune_path(&mut self, path: &Path) -> Result<()> {
-        match list::describe(path, false) {
-            Err(e) if is_reply(&e, &ErrorKind::NotADisk) && path.is_dir() => {}
-            disk => return self.prune_disk(path, disk?.snapshots),
-        }
-        let Listing { disks, is_complete } = list::find_all(Some(path), false)?;
+        let Listing { disks, is_complete } = match resolve::target(path)? {
+            Target::Directory(dir) => list::to_work_on(&dir)?,
+            Target::File(disk) => {
+                return self.prune_disk(path, list::describe(&disk, false)?.snapshots);
+            }
+        };
         self.is_complete &= is_complete;
         disks.iter().try_for_each(|disk| {
             let path = PathBuf::from(decode(&disk.path));
-            let pruned = list::snapshots_of(disk).and_then(|all| self.prune_disk(&path, all));
+            let pruned = list::snapshots_of(disk).and_then(|all| match all.is_empty() {
+                true => Ok(()),
+                false => self.prune_disk(&path, all),
+            });
             self.report(&format!("cannot prune {}", disk.path), pruned)
         })
     }
 
     fn prune_disk(&mut self, disk: &Path, listed: Vec<ListedSnapshot>) -> Result<()> {
         let path = location::absolute(disk);
-        if !self.disks.insert(path.clone()) {
+        let (mount, inside) = resolve::file(disk)?;
+        if !self.disks.insert((mount.device, inside)) {
             return Ok(());
         }
         let snapshots = listed.into_iter().map(|listed| listed.snapshot).collect();

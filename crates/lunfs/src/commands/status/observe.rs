@@ -3,7 +3,6 @@
 //! A mount is accessed only after its daemon has refused a connection: a process that waits for a
 //! hung daemon may be unkillable.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,11 +11,11 @@ use anyhow::{Context as _, Result};
 use lunfs_api::reply::Export;
 use lunfs_api::watch::Status;
 use lunfs_api::{ErrorKind as ApiError, request};
-use lunfs_client::{backups, control, force};
+use lunfs_client::{backups, control, force, fstab};
 use lunfs_health::{Backups, Facts, LunPath, Observation};
 use lunfs_host::array::Sysfs;
 use lunfs_host::daemon::seal;
-use lunfs_pool::watched;
+use lunfs_pool::{resolve, watched};
 use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
@@ -28,23 +27,19 @@ use crate::commands::export::configured;
 /// How long a file export may be mounted without being listed.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
 
-/// Observes the mount at `dir`, or all that exist or should. Mounts are asked concurrently, so that
-/// their timeouts do not add up.
+/// Observes the mounts of `dir`, or all that exist or should. Mounts are asked concurrently, so
+/// that their timeouts do not add up.
 pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observation)>> {
-    let (mounts, missing) = match dir {
-        None => (control::lunfs_mounts()?, missing_from(Path::new("/etc/fstab"))?),
-        Some(dir) => match control::find_mount(dir) {
-            Ok(mount) => (vec![mount], Vec::new()),
-            Err(e) if e.is_timeout() || e.kind() == Some(ErrorKind::PermissionDenied) => {
-                return Err(e.into());
-            }
-            // Any other failure ends as `NotMounted`, which is critical.
-            Err(_) => match control::mounts_from(dir).unwrap_or_default() {
-                mounts if mounts.is_empty() => (mounts, vec![std::path::absolute(dir)?]),
-                mounts => (mounts, Vec::new()),
-            },
-        },
-    };
+    let (mut mounts, mut missing) = (Vec::new(), Vec::new());
+    if dir.is_none() {
+        (mounts, missing) = (control::lunfs_mounts()?, missing_at_boot()?);
+    }
+    for dir in dir.map(resolve::points).transpose()?.unwrap_or_default() {
+        match mounts_of(&dir)? {
+            none if none.is_empty() => missing.push(std::path::absolute(dir)?),
+            found => mounts.extend(found),
+        }
+    }
     let deadline = Instant::now() + timeout;
     let mut observed: Vec<(PathBuf, Observation)> = std::thread::scope(|scope| {
         let start = |mount| scope.spawn(move || observe(mount, deadline));
@@ -62,6 +57,16 @@ pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observ
         false => (point, Observation::NotMounted),
     }));
     Ok(observed)
+}
+
+/// The mount that contains a path, or the mounts of a source.
+fn mounts_of(path: &Path) -> Result<Vec<Mount>> {
+    match control::find_mount(path) {
+        Ok(mount) => Ok(vec![mount]),
+        Err(e) if e.is_timeout() || e.kind() == Some(ErrorKind::PermissionDenied) => Err(e.into()),
+        // Any other failure ends as `NotMounted`, which is critical.
+        Err(_) => Ok(control::mounts_from(path).unwrap_or_default()),
+    }
 }
 
 /// Reads the state of this machine's backups.
@@ -175,17 +180,10 @@ fn paths_of(sysfs: &Path, source: &Path) -> Vec<LunPath> {
     ports.into_iter().map(|port| LunPath { device: port.name, state: port.state }).collect()
 }
 
-/// The mount points in an fstab that lack their mount.
-fn missing_from(path: &Path) -> Result<Vec<PathBuf>> {
-    let fstab = match fs::read(path) {
-        // It may hold passwords, and then a member of the group lunfs cannot read it.
-        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-            Vec::new()
-        }
-        read => read.with_context(|| format!("cannot read {}", path.display()))?,
-    };
+/// The mount points in the fstab that lack their mount.
+fn missing_at_boot() -> Result<Vec<PathBuf>> {
     let mut missing = Vec::new();
-    for point in points_in(&String::from_utf8_lossy(&fstab)) {
+    for point in fstab::points(fstab::FSTAB)? {
         if control::mount_at(&point)?.is_none() {
             missing.push(point);
         }
@@ -193,40 +191,13 @@ fn missing_from(path: &Path) -> Result<Vec<PathBuf>> {
     Ok(missing)
 }
 
-/// The mount points of the volumes that an fstab mounts at boot.
-fn points_in(fstab: &str) -> Vec<PathBuf> {
-    let point = |line: &str| {
-        let mut fields = line.split_ascii_whitespace();
-        let (source, point, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        let mut options = fields.next().unwrap_or_default().split(',');
-        let is_wanted = !source.starts_with('#')
-            && matches!(kind, "lunfs" | "fuse.lunfs")
-            && !options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
-        let point = point.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\");
-        is_wanted.then(|| decode(&point).into())
-    };
-    fstab.lines().filter_map(point).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use serde_json::{Value, json};
 
     use super::*;
-
-    #[test]
-    fn fstab_names_the_volumes_that_are_mounted_at_boot() {
-        let fstab = "/dev/sda / ext4 defaults 0 1\n# /x /old lunfs defaults\n#/x /old lunfs\n\n\
-                     /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
-                     /z /c lunfs ro,noauto";
-        assert_eq!(points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
-    }
-
-    #[test]
-    fn an_unreadable_fstab_is_not_taken_for_an_empty_one() {
-        assert!(missing_from(Path::new("/no/such/fstab")).unwrap().is_empty());
-        assert_eq!(missing_from(Path::new("/")).unwrap_err().to_string(), "cannot read /");
-    }
 
     #[test]
     fn paths_are_those_of_the_map_or_the_disk_itself() {

@@ -52,6 +52,7 @@ impl Request {
             | Request::ResizeDisk { .. }
             | Request::DeleteDisk { .. }
             | Request::DeleteOriginal { .. }
+            | Request::RenameOriginal { .. }
             | Request::DeleteDiskIfNoSnapshots { .. }
             | Request::CloneDisk { .. }
             | Request::CreateSnapshots { .. }
@@ -133,6 +134,7 @@ impl Request {
             | Request::MarkDirectory { marked: Some(_), .. }
             | Request::ResizeDisk { .. }
             | Request::DeleteDisk { .. } | Request::DeleteOriginal { .. }
+            | Request::RenameOriginal { .. }
             | Request::DeleteDiskIfNoSnapshots { .. }
             | Request::CloneDisk { .. }
             | Request::CreateSnapshots { .. }

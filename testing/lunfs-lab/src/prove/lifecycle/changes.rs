@@ -102,7 +102,7 @@ impl Lives {
         if disk.snapshots.len() >= SNAPSHOTS_MAX {
             self.delete_snapshot(disk)?;
         }
-        let (path, name) = (self.path(disk), self.new_name());
+        let (path, name) = (self.name(disk), self.new_name());
         if self.site.expect(!disk.is_replica, &format!("lunfs snapshot create {path}@{name}"))? {
             disk.snapshots.push((name, disk.image.bytes.clone()));
         }
@@ -130,7 +130,7 @@ impl Lives {
     }
 
     pub fn prune_to(&mut self, disk: &mut Disk, kept: usize) -> Result<()> {
-        let path = self.path(disk);
+        let path = self.name(disk);
         disk.snapshots
             .drain(..disk.snapshots.len().saturating_sub(kept.max(disk.is_replica.into())));
         self.site.ok(&format!("lunfs snapshot prune {path} --keep-last {kept}"))
@@ -147,7 +147,7 @@ impl Lives {
     }
 
     pub fn resize(&mut self, disk: &mut Disk) -> Result<()> {
-        let (path, size) = (self.path(disk), self.size());
+        let (path, size) = (self.name(disk), self.size());
         if self
             .site
             .expect(!disk.is_replica, &format!("lunfs disk resize {path} {size} --shrink"))?

@@ -5,6 +5,7 @@
 
 mod changes;
 mod damage;
+mod drains;
 mod model;
 mod pools;
 mod site;
@@ -47,8 +48,10 @@ const CHOICES: &[(u64, DiskOperation)] = &[
     (3, Lives::copy_instantly),
     (8, Lives::relocate),
     (4, Lives::relocate_under_client),
+    (3, Lives::relocate_in_a_race),
+    (2, Lives::relocate_off_a_full_volume),
     (1, |lives, _| lives.toggle_pool()),
-    (3, Lives::drain),
+    (4, Lives::drain),
     (6, Lives::replicate),
     (6, Lives::change_role),
     (3, Lives::back_up),
@@ -81,12 +84,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
         lives.stop_guest(&mut disk)?;
         lives.delete(&mut disk)?;
     }
-    let Site { commands, refusals, kills, daemons, .. } = lives.site;
+    let Site { commands, refusals, kills, daemons, races, shortages, obstacles, .. } = lives.site;
     lives.site.end()?;
     Ok(Measurement {
         measured: format!(
             "{steps} steps with {commands} commands, {refusals} due refusals, {kills} killed \
-             commands and {daemons} replaced daemons"
+             commands, {daemons} replaced daemons, {races} races, {shortages} moves without space \
+             and {obstacles} foreseen obstacles"
         ),
         bound: "no difference from the model, and all space back".into(),
         passed: true,

@@ -111,6 +111,7 @@ impl Lives {
 
     pub fn info(&mut self, disk: &Disk) -> Result<Value> {
         let path = self.local_path(disk);
+        let path = self.spelled(&path);
         self.site.json(&format!("lunfs disk info {path}"))
     }
 
@@ -158,7 +159,7 @@ impl Lives {
     pub fn compare_snapshots(&mut self, disk: &Disk) -> Result<()> {
         const SOCKET: &str = "/run/lunfs/snapshot.nbd";
         for (name, wanted) in &disk.snapshots {
-            let snapshot = format!("{}@{name}", self.path(disk));
+            let snapshot = format!("{}@{name}", self.name(disk));
             self.site.ok(&format!("lunfs export nbd {snapshot} --read-only --socket {SOCKET}"))?;
             let mut client = Client::connect(SOCKET.as_ref());
             let size = client.size as usize;

@@ -15,7 +15,7 @@ use crate::prove::writer::Rng;
 
 const SECTOR: usize = 512;
 
-fn other(volume: &str) -> &'static str {
+pub fn other(volume: &str) -> &'static str {
     if volume == "a" { "b" } else { "a" }
 }
 
@@ -41,7 +41,7 @@ fn write_until(
 
 impl Lives {
     /// Sometimes runs a line and kills it.
-    fn may_kill(&mut self, line: &str, longest_ms: u64) -> Result<()> {
+    pub fn may_kill(&mut self, line: &str, longest_ms: u64) -> Result<()> {
         let after = Duration::from_millis(self.rng.below(longest_ms));
         if self.one_in(2) { self.site.interrupt(line, after, None) } else { Ok(()) }
     }
@@ -67,6 +67,22 @@ impl Lives {
         self.site.ok("lunfs pool create p a0 b0")
     }
 
+    /// Any spelling of the path of an existing disk, such as `a0/n1`. Only host 0 has the pool.
+    pub fn spelled(&mut self, path: &str) -> String {
+        let (mount, name) = path.split_at(2);
+        let roots = match mount.ends_with('0') {
+            true if self.is_pooled => &["a0", "b0", "/@p", "/run/lunfs-disks/@p"][..],
+            _ => &[mount],
+        };
+        format!("{}{name}", roots[self.below(roots.len())])
+    }
+
+    /// Any name of a disk on either host, for the commands of lunfs.
+    pub fn name(&mut self, disk: &Disk) -> String {
+        let path = self.path(disk);
+        self.spelled(&path)
+    }
+
     /// Fails unless a name of a disk leads to it, and is taken on the other member.
     pub fn compare_name(&mut self, Disk { volume, name, .. }: &Disk) -> Result<()> {
         let root = ["/@p", "a0", "b0"][self.below(3)];
@@ -76,7 +92,7 @@ impl Lives {
     }
 
     /// Runs `work` while a client writes the disk through a file export, if it admits one.
-    fn under_client(
+    pub fn under_client(
         &mut self,
         disk: &mut Disk,
         work: impl FnOnce(&mut Lives) -> Result<()>,
@@ -105,45 +121,16 @@ impl Lives {
     pub fn relocate_under_client(&mut self, disk: &mut Disk) -> Result<()> {
         self.stop_guest(disk)?;
         let (from, volume) = (format!("{}0/{}", disk.volume, disk.name), other(disk.volume));
-        let name = if self.is_pooled { format!("/@p/{}", disk.name) } else { from.clone() };
+        let name = self.spelled(&from);
         let line = format!("lunfs disk move {name} {volume}0");
         self.under_client(disk, |lives| {
             lives.may_kill(&line, 1000)?;
+            if lives.one_in(2) {
+                lives.site.ok("lunfs pool work")?;
+            }
             lives.complete_move(&line, &from)
         })?;
         disk.volume = volume;
         self.compare_snapshots(disk)
-    }
-
-    /// Drains the member of a disk, and then takes new files there again.
-    pub fn drain(&mut self, disk: &mut Disk) -> Result<()> {
-        if !self.is_pooled {
-            return self.toggle_pool();
-        }
-        let (from, mut others) = (disk.volume, std::mem::take(&mut self.disks));
-        for it in others.iter_mut().chain([&mut *disk]) {
-            if it.guest.as_ref().is_some_and(|guest| guest.host != 0) {
-                self.stop_guest(it)?;
-            }
-            if self.info(it)?["source_state"] == "filling" {
-                self.fill(it)?;
-            }
-        }
-        self.await_releases()?;
-        let line = format!("lunfs pool drain {from}0 --assume-reconnect");
-        self.under_client(disk, |lives| {
-            lives.may_kill(&line, 3000).and_then(|()| lives.site.ok(&line))
-        })?;
-        let again = match self.one_in(2) {
-            true => format!("{line} --undo"),
-            false => format!("lunfs pool remove {from}0; lunfs pool add p {from}0"),
-        };
-        self.site.ok(&again)?;
-        for it in others.iter_mut().chain([&mut *disk]).filter(|it| it.volume == from) {
-            it.volume = other(from);
-            self.reconnect(it)?;
-            self.compare_snapshots(it)?;
-        }
-        others.into_iter().try_for_each(|it| self.add(it))
     }
 }

@@ -31,6 +31,10 @@ pub struct Site {
     pub refusals: u32,
     pub kills: u32,
     pub daemons: u32,
+    pub races: u32,
+    /// Moves that have given up for the space of their source.
+    pub shortages: u32,
+    pub obstacles: usize,
 }
 
 impl Site {
@@ -46,6 +50,9 @@ impl Site {
             refusals: 0,
             kills: 0,
             daemons: 0,
+            races: 0,
+            shortages: 0,
+            obstacles: 0,
         };
         site.ok("lunfs format --size 2G a.img; lunfs format --size 2G b.img")?;
         MOUNTS.iter().try_for_each(|mount| site.mount(mount))?;
@@ -123,7 +130,8 @@ impl Site {
     fn mount(&mut self, mount: &str) -> Result<()> {
         let (image, log) = (format!("{}.img", &mount[..1]), format!("logs/{mount}.jsonl"));
         self.ok(&format!(
-            "mkdir -p {mount}; lunfs mount {image} {mount} --host {mount} --log {log}"
+            "mkdir -p {mount}; lunfs mount {image} {mount} --host host{} --log {log}",
+            &mount[1..]
         ))
     }
 

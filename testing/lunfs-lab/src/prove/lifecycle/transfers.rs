@@ -39,7 +39,7 @@ impl Lives {
         let (from, count, bytes) = self.any_version(disk);
         let mut new = self.new_disk(Image { bytes, ..disk.image.clone() });
         let to = self.path(&new);
-        let mut line = format!("lunfs disk copy {from} {to}");
+        let mut line = format!("lunfs disk copy {} {to}", self.spelled(&from));
         if self.one_in(2) {
             new.snapshots = disk.snapshots[..count].into();
             line += " --snapshots";
@@ -102,7 +102,11 @@ impl Lives {
             },
         };
         let (from, to) = (self.path(disk), self.path(&replica));
-        let send = format!("lunfs send --for $(lunfs receive --state {to}) {from}@{}", last.0);
+        let send = format!(
+            "lunfs send --for $(lunfs receive --state {to}) {}@{}",
+            self.spelled(&from),
+            last.0
+        );
         let mut line = format!("{send} | lunfs receive {to}");
         if replica.lineage != disk.lineage {
             self.site.expect(false, &line)?;
@@ -126,7 +130,7 @@ impl Lives {
     }
 
     pub fn change_role(&mut self, disk: &mut Disk) -> Result<()> {
-        let path = self.path(disk);
+        let path = self.name(disk);
         if disk.is_replica {
             disk.is_replica = false;
             return self.site.ok(&format!("lunfs disk promote {path}"));
@@ -146,7 +150,7 @@ impl Lives {
 
     pub fn back_up(&mut self, disk: &mut Disk) -> Result<()> {
         let path = format!("{}0/{}", disk.volume, disk.name);
-        let line = format!("lunfs backup create {path}");
+        let line = format!("lunfs backup create {}", self.spelled(&path));
         self.may_interrupt(&line, disk, [&path; 2])?;
         let made = self.site.json(&line)?["backups"][0].take();
         ensure!(made["mismatch"] == false, "{made}");
@@ -184,7 +188,7 @@ impl Lives {
         self.stop_guest(disk)?;
         self.prune_to(disk, 0)?;
         self.fill(disk)?;
-        let path = self.path(disk);
+        let path = self.name(disk);
         let done = self.site.json(&format!("lunfs archive --idle 0s {path}"))?["disks"][0].take();
         ensure!(done["id"].is_null() == (disk.is_replica || disk.image.is_thick), "{done}");
         if done["id"].is_string() && self.one_in(2) {

@@ -1,0 +1,156 @@
+//! What refuses the move of one file. A plan and its workers both ask here, so that a dry run shows
+//! the real obstacles. Nothing here changes a file.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use lunfs_api::reply::HostState;
+use lunfs_api::request::{self, PARTIAL_SUFFIX};
+use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::is_refused_by;
+use lunfs_mover::relocate;
+use lunfs_rules::disk_state::{Condition, Operation};
+use lunfs_sys::text::encode;
+
+use super::domains;
+use super::finish::{disk_on, host_on};
+use super::inventory::Kind;
+use super::plain::Side;
+use super::queue::Limits;
+use crate::backing::{self, Change};
+use crate::verdict::{ARRIVING, LEFT};
+use crate::{Member, tree};
+
+/// A file that is to leave its member.
+pub struct Departure<'a> {
+    pub from: &'a Member,
+    pub name: &'a Path,
+    pub kind: Kind,
+    /// It moves together with the images that it names, or that name it.
+    pub is_in_chain: bool,
+    pub limits: Limits,
+}
+
+impl Departure<'_> {
+    /// Fails if the file cannot leave now. Returns the other host that alone can move it.
+    pub fn admit(&self) -> Result<Option<String>> {
+        let Departure { from, name, kind, limits, .. } = *self;
+        let suffix = if kind == Kind::Disk { PARTIAL_SUFFIX } else { ARRIVING };
+        let longest = tree::NAME_MAX - suffix.len();
+        let is_short = name.file_name().is_some_and(|name| name.len() <= longest);
+        ensure!(is_short, "its name is too long to move: give it one of up to {longest} bytes");
+        let side = Side::of(from, name)?;
+        // With both, the copy of an earlier move may be all that is left of another file.
+        ensure!(!side.has(LEFT)?, "{}{LEFT} is an older file of that name", encode(name));
+        if !limits.is_forced {
+            domains::ensure_not_direct(from, name)?;
+        }
+        match kind {
+            Kind::Disk => self.admit_disk(&disk_on(from, name)?),
+            Kind::Plain => side.ensure_movable().map(|()| None),
+            _ => Ok(None),
+        }
+    }
+
+    fn admit_disk(&self, disk: &Disk) -> Result<Option<String>> {
+        disk.check_data(Operation::ReadSnapshot, None)?;
+        if !self.is_in_chain {
+            backing::ensure_unneeded(disk, Change::Move { is_forced: self.limits.is_forced })?;
+        }
+        let user = other_user(disk, &host_on(self.from)?)?;
+        match &user {
+            Some(host) => ensure_exported_by(disk, host)?,
+            None => relocate::foresee(disk, self.limits.assume_reconnect)?,
+        }
+        Ok(user)
+    }
+
+    /// Fails if the file would be out of the reach of its users on a member.
+    pub fn admit_target(&self, to: &Member) -> Result<()> {
+        if !self.limits.is_forced {
+            ensure_same_hosts(self.from, to)?;
+        }
+        // The directories above a file decide who reaches it. Missing ones are created alike.
+        let access = |dir: &Path| {
+            anyhow::Ok(tree::stat(dir)?.map(|found| (found.uid(), found.gid(), found.mode())))
+        };
+        for dir in self.name.ancestors().skip(1) {
+            let [old, new] = [self.from, to].map(|member| member.point.join(dir));
+            ensure!(
+                access(&new)?.is_none() || access(&new)? == access(&old)?,
+                "give {} the owner and mode of {}",
+                encode(new),
+                encode(old)
+            );
+        }
+        Ok(())
+    }
+}
+
+/// The hosts that use a disk. This reads its maps.
+pub fn users_of(disk: &Disk) -> Result<BTreeSet<String>> {
+    let found = disk.call(request::Disk { path: disk.path(), space: true })?;
+    Ok(found.conditions.into_iter().flatten().filter_map(|condition| condition.host).collect())
+}
+
+/// The host other than `own` that alone uses a disk.
+pub fn other_user(disk: &Disk, own: &str) -> Result<Option<String>> {
+    let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
+    let mut users = match writer {
+        Some(other) if other != own => vec![other],
+        // Any failure leads to the costlier question, which reports its own errors.
+        _ if disk.check(Operation::Move).is_err() => Vec::from_iter(users_of(disk)?),
+        _ => Vec::new(),
+    };
+    let hosts = users.join(" and ");
+    ensure!(users.len() < 2, "the hosts {hosts} use it: bring its VMs to one machine");
+    Ok(users.pop().filter(|host| host != own))
+}
+
+/// Fails unless another host uses a disk through an export, with which it can move there.
+fn ensure_exported_by(disk: &Disk, host: &str) -> Result<()> {
+    let found = disk.call(request::Disk { path: disk.path(), space: true })?;
+    let conditions = found.conditions.unwrap_or_default();
+    let find = |wanted: Condition| conditions.iter().find(|found| found.name == wanted.name());
+    if let Some(reader) = find(Condition::SnapshotRead) {
+        bail!("{}: end that, or wait for its end", reader.text);
+    }
+    // A writer that has just ended no longer refuses the move.
+    let is_unused = || {
+        !disk.check(Operation::Move).is_err_and(|error| {
+            Condition::ALL.iter().any(|condition| is_refused_by(&error, *condition))
+        })
+    };
+    ensure!(
+        find(Condition::ExportedElsewhere).is_some() || is_unused(),
+        "host {host} uses it without an export: stop that VM or program"
+    );
+    Ok(())
+}
+
+/// The other hosts that have mounted `from`, but not `to`.
+pub fn hosts_without(from: &Member, to: &Member) -> Result<Vec<String>> {
+    let hosts_of = |member: &Member| {
+        let mut all = call(member.mount()?, request::Hosts)?;
+        all.retain(|host| host.state == HostState::Live);
+        anyhow::Ok(BTreeSet::from_iter(all.iter().filter_map(|host| host.name().map(String::from))))
+    };
+    let mut lacking = &hosts_of(from)? - &hosts_of(to)?;
+    lacking.remove(&host_on(from)?);
+    Ok(Vec::from_iter(lacking))
+}
+
+/// Fails if a host would lose the files that move from one member to another.
+pub fn ensure_same_hosts(from: &Member, to: &Member) -> Result<()> {
+    let hosts = hosts_without(from, to)?.join(", ");
+    ensure!(
+        hosts.is_empty(),
+        "{} is not mounted by these hosts of {}, on which no VM could start afterwards: {hosts}. \
+         Mount it there, or use `pool drain --force`",
+        encode(&to.point),
+        encode(&from.point)
+    );
+    Ok(())
+}
