@@ -105,7 +105,8 @@ fn an_image_is_not_parted_from_its_backing_file() {
             site.refused(&format!("lunfs disk {command}"), "backing or data file");
         }
         assert!(stderr_of(&lines::run(site.0, "lunfs send a/vm")).contains("lacks base"));
-        assert_eq!(site.ok("echo $(find a b -type f | sort)"), "a/base a/vm b/base");
+        let files = site.ok("echo $(find a b -type f ! -path '*/.lunfs/pool/*' | sort)");
+        assert_eq!(files, "a/base a/vm b/base");
         site.during("sleep 999 | qemu-io a/vm", "a/base", "vm_reads", || {
             site.refused("rm a2/base", "busy");
             site.refused("lunfs disk resize --shrink a2/base 4K", "backing or data file");
@@ -134,7 +135,7 @@ fn a_disk_stays_while_it_is_read_and_a_killed_reader_leaves_nothing() {
             site.during("lunfs disk copy --rate 4K a/d b", "a/d", "snapshot_read", || {});
             site.ok(&format!("lunfs clone a/d a/.lunfs-reader-of-a-crash; {end}"));
         }
-        assert_eq!(site.ok("find a b -type f"), "a/e");
+        assert_eq!(site.ok("find a b -type f ! -path '*/.lunfs/pool/*'"), "a/e");
     });
 }
 
