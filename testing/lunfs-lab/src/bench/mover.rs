@@ -92,7 +92,7 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
 fn pauses(site: &Site) -> Result<[f64; 3]> {
     let printed = site.run(&format!(
         "lunfs pool create bench $a $b >&2
-        lunfs disk create $a/moved --size 256M --format eager >&2
+        lunfs disk create $a/moved --size 64M --format eager >&2
         {WRITER} --filename=$(lunfs attach /@bench/moved) --output=writer.json & sleep 1
         for to in $b $a $b $a $b $a $b $a $b $a; do lunfs disk move /@bench/moved $to --json; done
         kill -INT $!; wait $! || :; lunfs detach /@bench/moved

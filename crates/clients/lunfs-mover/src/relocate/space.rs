@@ -71,7 +71,7 @@ pub fn estimate(disk: &Disk, unit: u64) -> Result<u64> {
     let found = disk.call(request::Disk { path: disk.path(), space: false })?;
     let own = found.allocated + found.kept.unwrap_or(0);
     if archived::archive_of(disk)?.is_some() {
-        return Ok(own);
+        return Ok(own + LAYER);
     }
     let history = disk.history()?;
     let is_wanted = |version: &&Version| !version.name.starts_with(TEMPORARY);
