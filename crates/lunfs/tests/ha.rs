@@ -269,6 +269,7 @@ fn a_start_waits_for_a_second_volume_without_using_an_attempt_and_needs_no_free_
     ok(&fixture, "lunfs format --size 64M second.img");
     let second = Mount::new(&fixture, "second.img", "second");
     add_stand_in_with(&fixture, "w", "--stopped --attempts 1 --needs second");
+    refused(&fixture, "lunfs ha add w --volume second -- true", "both would start it");
     second.unmount();
     ok(
         &fixture,

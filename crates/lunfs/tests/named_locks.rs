@@ -106,8 +106,12 @@ fn a_command_is_frozen_without_a_lease_and_goes_on_under_the_next_daemon_and_gua
         pid = line.and_then(|(before, _)| Pid::from_raw(before.rsplit(' ').next()?.parse().ok()?));
         pid.is_some()
     });
+    // The next guard cannot use the record, and once left the command frozen while all seemed well.
+    ok(&fixture, "chown 7 a/.lunfs");
     kill_process(pid.unwrap(), Signal::TERM).unwrap();
     wait_until("the guard ends", || !lunfs_harness::is_running(pid.unwrap()));
+    wait_until("the problem", || lunfs_harness::problems(&fixture, "a") == ["lock_frozen"]);
+    ok(&fixture, "chown 0 a/.lunfs");
     wait_for_token(&fixture, 1);
     assert_eq!(states(&fixture, "a"), ["a held 1"]);
     end(&fixture, [holder]);

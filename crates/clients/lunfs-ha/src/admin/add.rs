@@ -69,6 +69,9 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
     if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
         bail!("{name} is a domain; remove it first to make it a command");
     }
+    if !is_domain && old.is_none() {
+        ensure_unique(site, name, None)?;
+    }
     let known = site.catalog()?.needs.remove(name).filter(|_| old.is_some()).unwrap_or_default();
     let mut needs = declared(&known, request)?;
     let mut new = old.clone().unwrap_or(Workload {
@@ -129,10 +132,9 @@ fn declared(known: &Needs, request: &AddRequest<'_>) -> Result<Needs> {
     Ok(needs)
 }
 
-/// Fails if another workload on this machine's volumes has the name or the UUID of a domain. Both
-/// would start it.
-pub(super) fn ensure_unique(site: &Site, domain: &Domain) -> Result<()> {
-    let name = &domain.name;
+/// Fails if another workload on this machine's volumes has this name, or the UUID of this domain.
+/// Both would start it.
+pub(super) fn ensure_unique(site: &Site, name: &str, domain: Option<&Domain>) -> Result<()> {
     let own = site.lease()?.volume;
     for other in mount_points::writable()?.into_iter().map(Site::for_records) {
         let point = other.point.display();
@@ -146,10 +148,11 @@ pub(super) fn ensure_unique(site: &Site, domain: &Domain) -> Result<()> {
         }
         let table = other.table()?;
         ensure_not_moving(&other, name)?;
-        for (known, _) in table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
-            let is_same = match known == name {
-                true => lease.volume != own,
-                false => has_uuid(domain, || other.read_or_default(known))?,
+        for (known, workload) in &table.workloads {
+            let is_same = match domain.filter(|_| workload.is_domain) {
+                _ if known == name => lease.volume != own,
+                Some(domain) => has_uuid(domain, || other.read_or_default(known))?,
+                None => false,
             };
             ensure!(
                 !is_same,
@@ -191,7 +194,7 @@ fn add_domain(
     let domain = Domain { name: name.into(), uuid: parsed.uuid() };
     let is_here = domain.is_running();
     let is_locked = !domains::tickets(site, &domain)?.is_empty();
-    ensure_unique(site, &domain)?;
+    ensure_unique(site, &domain.name, Some(&domain))?;
     ensure!(
         !is_replaced || is_locked || locks::peek(site, &table::lock_of(name))?.is_free,
         "{name} runs already, under the lock of {}; nothing was done. Repeat this there",

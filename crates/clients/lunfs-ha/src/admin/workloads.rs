@@ -39,7 +39,7 @@ pub fn activate(site: &Site) -> Result<()> {
     }
     for (name, _) in view.table.workloads.iter().filter(|(_, workload)| workload.is_domain) {
         let uuid = site.read::<Definition>(name)?.uuid();
-        ensure_unique(site, &Domain { name: name.clone(), uuid })?;
+        ensure_unique(site, name, Some(&Domain { name: name.clone(), uuid }))?;
     }
     site.change_catalog(|catalog| {
         let original = std::mem::replace(&mut catalog.volume, view.volume.clone());

@@ -175,7 +175,9 @@ fn change_record(
     }
     let (shared, own) = (Arc::clone(table), ticket.clone());
     let work = move || {
-        if let Err(error) = change(&shared, &own) {
+        let changed = change(&shared, &own);
+        locked(&shared).entry(own.id).and_modify(|guarded| guarded.has_failed = changed.is_err());
+        if let Err(error) = changed {
             let (name, error) = (&own.order.lock, format!("{error:#}"));
             tracing::warn!(event = "guard", name, error, "cannot change the lock; retrying");
             std::thread::sleep(INTERVAL);
@@ -190,8 +192,9 @@ fn change_record(
 impl Guarded {
     fn hold(&self) -> Option<Hold> {
         let has_no_lease = self.ward?.verdict(boottime()) == Verdict::Freeze;
-        let is_frozen =
-            has_no_lease && self.enforced.is_some() && self.ward?.lease_until > Instant(0);
+        // One that waits for its first lease is only starting, unless its record cannot be changed.
+        let is_stuck = self.ward?.lease_until > Instant(0) || self.has_failed;
+        let is_frozen = has_no_lease && self.enforced.is_some() && is_stuck;
         let name = self.ticket.order.lock.clone();
         (self.ward.is_some() && !self.has_ended).then_some(Hold { name, is_frozen })
     }

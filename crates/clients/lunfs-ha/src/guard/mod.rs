@@ -84,6 +84,8 @@ struct Guarded {
     has_ended: bool,
     /// A thread changes its record.
     is_busy: bool,
+    /// The last change of its record has failed.
+    has_failed: bool,
     /// The processes outside its cgroup that were last stopped.
     stopped: Vec<Pid>,
     /// The guest of its QEMU has begun to run, as after a migration.
@@ -198,6 +200,7 @@ impl Guarded {
             quiet_until,
             has_ended: false,
             is_busy: false,
+            has_failed: false,
             stopped: Vec::new(),
             has_arrived: false,
             is_exposed: false,
