@@ -29,6 +29,20 @@ tests:
         eval_time: 2h
         exp_samples: []
 
+  - name: a problem of any code and level raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_problem{mountpoint="/m",code="export_socket_lost",level="critical"}', values: 1x9}
+      - {series: 'lunfs_problem{mountpoint="/m",code="replica_overdue",level="warning"}', values: 2x9}
+      - {series: 'lunfs_problem{mountpoint="/m",code="state_unreadable",level="unknown"}', values: 1x9}
+    promql_expr_test:
+      - expr: count by (alertname, level, severity) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LunfsCritical",level="critical",severity="critical"}', value: 1}
+          - {labels: '{alertname="LunfsWarning",level="warning",severity="warning"}', value: 1}
+          - {labels: '{alertname="LunfsWarning",level="unknown",severity="warning"}', value: 1}
+
   - name: the endpoint is gone
     interval: 1m
     input_series:

@@ -11,6 +11,23 @@ groups:
           summary: "The mounts of {{ $labels.instance }} are not monitored"
           description: "Check the machine, and lunfs-metrics.service on it."
 
+      # These two cover every problem of `lunfs status`. The others add details, or see it sooner.
+      - alert: LunfsCritical
+        expr: lunfs_problem{level="critical"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has the problem {{ $labels.code }}"
+          description: "`lunfs status` there says what is wrong, and what to do."
+
+      - alert: LunfsWarning
+        expr: lunfs_problem{level!="critical"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.mountpoint }} on {{ $labels.instance }} has the problem {{ $labels.code }}"
+          description: "`lunfs status` there says what is wrong, and what to do."
+
       - alert: LunfsMountDown
         expr: lunfs_mount_state{state=~"dead|hung|unmounted"} == 1
         for: 30s

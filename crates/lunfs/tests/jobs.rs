@@ -80,7 +80,8 @@ fn start_endless(fixture: &Fixture) -> String {
 
 fn names(fixture: &Fixture) -> Vec<String> {
     let entries = fs::read_dir(fixture.0.join("a")).unwrap();
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name != ".lunfs").collect()
 }
 
 fn free(fixture: &Fixture) -> u64 {

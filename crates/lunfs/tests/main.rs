@@ -46,6 +46,7 @@ mod names;
 mod options;
 mod output_errors;
 mod pools;
+mod protection;
 mod proxmox;
 mod races;
 mod read_only;

@@ -18,6 +18,7 @@ fn the_exit_code_is_that_of_the_work_unless_the_output_is_all() {
     for redirection in ["exec 3>/dev/full", "mkfifo pipe; exec 4<>pipe 3>pipe 4<&-; rm pipe"] {
         for (command, code) in [
             ("disk create a/d --size 1M --format lazy", 0),
+            ("disk provision a/d thin", 0),
             ("disk resize a/d +1M --json", 0),
             ("snapshot create a/d@1", 0),
             ("snapshot create a/d@2", 0),

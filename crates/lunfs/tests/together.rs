@@ -195,7 +195,7 @@ fn a_transfer_that_does_not_fit_leaves_room_for_others() {
         let send = "lunfs send --snapshots a/d 2>/dev/null | lunfs receive b/d";
         for line in ["lunfs disk copy --snapshots a/d b", "lunfs disk move a/d b", send] {
             site.refused(&format!("{line} --json"), r#""kind":"no_space""#);
-            assert_eq!(site.ok("ls -A b"), "ballast", "{line}");
+            assert_eq!(site.ok("ls -AI .lunfs b"), "ballast", "{line}");
             wait_until(line, || site.info("a/d")["snapshots"][1].is_null());
         }
         site.refused(&format!("{send} --force"), "d.partial");

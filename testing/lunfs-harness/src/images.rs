@@ -35,7 +35,8 @@ pub fn read(fixture: &Fixture, path: &str) -> Vec<u8> {
 }
 
 pub fn assert_volume_empty(fixture: &Fixture) {
-    let left = fs::read_dir(fixture.0.join("a")).expect("the mount").count();
+    let entries = fs::read_dir(fixture.0.join("a")).expect("the mount").flatten();
+    let left = entries.filter(|entry| entry.file_name() != ".lunfs").count();
     assert_eq!(left, 0, "nothing is left of it");
 }
 

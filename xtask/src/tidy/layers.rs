@@ -67,7 +67,7 @@ const CLIENT: Layers = &[
     &["location", "volume", "force"],
     &["disk", "records"],
     &["background", "job"],
-    &["monitor", "backups"],
+    &["monitor", "watchlist"],
     &["lib"],
 ];
 
@@ -114,12 +114,12 @@ const CLI: Layers =
 const BACKUP: Layers = &[
     &["daemons", "env_file", "manifest"],
     &["variables", "source", "monitor"],
-    &["spellings"],
+    &["spellings", "subjects"],
     &["chunks", "settings", "catalogue", "placement"],
     &["pin", "damage"],
     &["watch"],
     &["retention"],
-    &["create", "restore", "inspect", "supply", "archive", "mend"],
+    &["create", "restore", "inspect", "supply", "archive", "mend", "replicate"],
     &["lib"],
 ];
 

@@ -8,8 +8,10 @@ const LINES_MAX: usize = 600;
 const COLUMNS_MAX: usize = 100;
 
 /// Files that may be longer than `LINES_MAX`: path, lines, reason.
-const LONG_FILES: &[(&str, usize, &str)] =
-    &[("crates/daemon/lunfs-core/src/store/tree/tests.rs", 950, "tests with their own checker")];
+const LONG_FILES: &[(&str, usize, &str)] = &[
+    ("crates/daemon/lunfs-core/src/store/tree/tests.rs", 950, "tests with their own checker"),
+    ("crates/shared/lunfs-api/src/request.rs", 650, "one table of all requests"),
+];
 
 /// Meaningless suffixes of type names.
 const VAGUE_SUFFIXES: &[&str] = &["Manager", "Helper", "Util", "Utils", "Handler", "Info", "Data"];

@@ -38,12 +38,13 @@ use lunfs_terminal::out::{errln, outln};
 use lunfs_terminal::size::Size;
 
 use crate::catalogue::Catalogue;
-use crate::create::{self, SNAPSHOTS};
+use crate::create;
 use crate::manifest::Layout;
 use crate::pin::Pins;
 use crate::settings::Settings;
 use crate::source::{is_absent, shares_volume};
 use crate::{damage, variables, watch};
+use lunfs_mover::plan::BACKED_UP;
 
 /// The disks of the arguments. Fails unless all can be listed.
 fn disks(options: &Archive) -> Result<Vec<Disk>> {
@@ -77,7 +78,7 @@ fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)
     let obstacles = [
         (age < options.idle.as_secs(), "it was written too recently"),
         (
-            found.snapshots.iter().any(|listed| !listed.snapshot.name.starts_with(SNAPSHOTS)),
+            found.snapshots.iter().any(|listed| !listed.snapshot.name.starts_with(BACKED_UP)),
             "it has snapshots",
         ),
         (found.size == 0, "it is empty"),
@@ -207,7 +208,7 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
     let Version { name: snapshot, size, .. } =
         read.context("the snapshot of its backup is gone")?;
     ensure!(layout.node.size == size, "its backup has {} of {size} bytes", layout.node.size);
-    let is_older = |old: &Version| old.name.starts_with(SNAPSHOTS) && old.name != snapshot;
+    let is_older = |old: &Version| old.name.starts_with(BACKED_UP) && old.name != snapshot;
     disk.delete_snapshots(is_older)?;
     let source = pins.add(backup, &stored, disk)?;
     let request =

@@ -5,29 +5,28 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_api::transfer::{Scratch, Version};
+use lunfs_api::watchlist::Routine;
 use lunfs_cli::backup::Create;
 use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::is_reply;
-use lunfs_client::location;
 use lunfs_mover::job::{self, Disks, Job};
-use lunfs_mover::plan::{digest, id_of};
+use lunfs_mover::plan::{BACKED_UP, digest, id_of};
 use lunfs_mover::reader::{self, Damage, Hold, Reader};
 use lunfs_mover::receive::latest;
 use lunfs_mover::scrub::Verified;
 use lunfs_mover::traits::{self, Scope};
-use lunfs_pool::disks::list;
-use lunfs_pool::resolve::{self, Directory, Target};
+use lunfs_pool::expected::{self, Expectations, Limit, Outcome};
 use lunfs_pool::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
@@ -36,24 +35,23 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Repository, now};
 use lunfs_restic::writer::{Files, Writer};
 use lunfs_rules::disk_state::Operation;
-use lunfs_sys::text::{decode, encode};
+use lunfs_sys::text::decode;
 use lunfs_terminal::out::{errln, outln};
 use lunfs_terminal::size::Size;
 
 use crate::catalogue::{Backup, Catalogue, Place, place, series_of};
 use crate::chunks::{Chunks, Parent};
-use crate::daemons::Daemons;
+use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::manifest::{
     DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, map_of, map_path,
 };
 use crate::settings::Settings;
-use crate::source::{Source, running_domains, shares_volume};
-use crate::{damage, monitor, pin, retention};
+use crate::source::{Source, shares_volume};
+use crate::subjects::{Subject, Subjects};
+use crate::{damage, pin, retention};
 
-/// Begins the names of the snapshots that backups keep.
-pub const SNAPSHOTS: &str = "lunfs-backup-";
-/// How many daemons a backup may outlive.
-const RESTARTS_MAX: u32 = 8;
+/// The snapshot of a series that has had no backup for this long is deleted by another one.
+const ABANDONED_MS: u64 = 45 * 24 * 3_600_000;
 
 /// The result of one backup.
 #[derive(Default)]
@@ -66,69 +64,15 @@ struct Made {
     points: Vec<PathBuf>,
 }
 
-/// What one backup is to hold.
-enum Subject {
-    Disks(Vec<PathBuf>),
-    /// The domain of its name.
-    Domain,
-    /// It stands for backups that are unknown for this reason, fails, and so shows in `status`.
-    Unknown(String),
-}
-
-/// A subject for each disk below a directory, and one for those that may be missing.
-fn subjects_in(path: &Path, dir: &Directory) -> Vec<(String, Subject)> {
-    let (disks, failure) = match list::to_back_up(dir) {
-        Ok((disks, false)) => (disks, Some("not all of its disks can be listed".into())),
-        Ok((disks, true)) if disks.is_empty() => (disks, Some("it has no disks".into())),
-        Ok((disks, true)) => (disks, None),
-        Err(why) => (BTreeSet::new(), Some(format!("{why:#}"))),
-    };
-    // A failure costs only these warnings.
-    for image in list::plain_images(dir).unwrap_or_default() {
-        errln!(
-            "{} is a plain file, and is left out: `lunfs disk convert` makes it a disk",
-            encode(image)
-        );
-    }
-    let unknown = failure.map(|why| (location::absolute(path), Subject::Unknown(why)));
-    disks.into_iter().map(|disk| of_disks(vec![disk])).chain(unknown).collect()
-}
-
-fn of_disks(disks: Vec<PathBuf>) -> (String, Subject) {
-    let name = series::find(&disks[0]).map_or_else(|_| encode(&disks[0]), |(_, name)| name);
-    (name, Subject::Disks(disks))
-}
-
-/// The name and the subject of each backup.
-fn requested(options: &Create) -> Vec<(String, Subject)> {
-    let (mut disks, mut found) = (Vec::new(), Vec::new());
-    for path in &options.disks {
-        match resolve::target(path) {
-            Ok(Target::Directory(dir)) => found.extend(subjects_in(path, &dir)),
-            // Its backup reports the error.
-            Ok(Target::File(_)) | Err(_) => disks.push(path.clone()),
-        }
-    }
-    let groups = disks.chunks(if options.each { 1 } else { disks.len().max(1) });
-    let mut all = Vec::from_iter(groups.map(|disks| of_disks(disks.into())).chain(found));
-    let mut names = BTreeSet::new();
-    all.retain(|(name, _)| names.insert(name.clone()));
-    let mut domains = BTreeSet::from_iter(options.domain.iter().cloned());
-    if options.running_domains {
-        // Without a list, this stands for them: it fails too, and so shows in `status`.
-        domains.extend(running_domains().unwrap_or_else(|_| vec!["(running domains)".into()]));
-    }
-    all.extend(domains.into_iter().map(|name| (name, Subject::Domain)));
-    all
-}
-
 /// Makes each backup, even if another one fails.
 pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     let mut daemons = Daemons::now();
-    let requested = requested(options);
-    let names = requested.iter().map(|(name, _)| name.clone()).collect();
+    let subjects = Subjects::of(&options.selection, Routine::Backup, settings.location());
+    let keys = Vec::from_iter(subjects.all.iter().map(|subject| subjects.key(subject)));
+    let mut lists = Expectations::read();
     // The backups matter more than their record.
-    let expected = options.monitor.map(|age_max| monitor::expect(names, age_max));
+    let expected = subjects.expect(&mut lists, Limit::given_or(options.monitor, Limit::Unchanged));
+    expected::warn(lists.begin(&keys, None));
     let mut made = Vec::new();
     let mover =
         job::Options { makes_way: Some(daemons.makes_way.clone()), ..options.rate.options() };
@@ -144,8 +88,10 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
                 lock,
                 catalogue,
             };
-            for (name, subject) in &requested {
-                made.push(run.one(name, subject, &mut daemons)?);
+            for (subject, key) in subjects.all.iter().zip(&keys) {
+                let (one, outcome) = run.one(subject, &mut daemons)?;
+                expected::warn(lists.end(key, &outcome));
+                made.push(one);
                 made.last().filter(|_| !settings.options.json).inspect(|last| last.print());
             }
             damage::remember(index);
@@ -153,7 +99,8 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
         })
     };
     if let Err(error) = all() {
-        monitor::conclude(None, |entry| entry.error = Some(format!("{error:#}")))?;
+        let outcome = Err(format!("{error:#}"));
+        keys[made.len()..].iter().for_each(|key| expected::warn(lists.end(key, &outcome)));
         return Err(error);
     }
     settings.print(&Created { backups: made.iter().map(Made::to_row).collect() }, "");
@@ -165,7 +112,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
         "{failed} of {} backups have failed; all earlier ones are intact",
         made.len()
     );
-    [expected, forgotten].into_iter().flatten().collect()
+    expected.and(forgotten.unwrap_or(Ok(())))
 }
 
 /// Makes the backup of a disk for the archive, and returns its ID.
@@ -220,9 +167,9 @@ struct Making<'a> {
 }
 
 impl Run<'_> {
-    fn one(&self, name: &str, subject: &Subject, daemons: &mut Daemons) -> Result<Made> {
-        let began = lunfs_sys::now_ms();
-        let (mut made, mut result) = self.attempt(name, subject);
+    fn one(&self, subject: &Subject, daemons: &mut Daemons) -> Result<(Made, Outcome)> {
+        let (name, began) = (&subject.name, lunfs_sys::now_ms());
+        let (mut made, mut result) = self.attempt(subject);
         for _ in 0..RESTARTS_MAX {
             let is_used = |point: &PathBuf| made.points.is_empty() || made.points.contains(point);
             if result.is_ok() || !daemons.wait_for_successor(is_used) {
@@ -231,9 +178,8 @@ impl Run<'_> {
             errln!("{name}: a daemon was restarted, so this backup begins again");
             // It has the data that the last attempt has stored.
             let index = &damage::index(self.index.repository)?;
-            (made, result) = Run { index, ..*self }.attempt(name, subject);
+            (made, result) = Run { index, ..*self }.attempt(subject);
         }
-        let point = made.points.first().map(encode);
         if let Err(error) = result {
             errln!("{name}: {error:#}");
             made.row.error = Some(format!("{error:#}"));
@@ -241,25 +187,16 @@ impl Run<'_> {
         // A replica that receives nothing must not pass for backed up.
         let began =
             made.as_of.map_or(began, |time| began.min(time.as_millisecond().unsigned_abs()));
-        let noted = monitor::conclude(Some(name), |entry| {
-            entry.mountpoint = point.clone().unwrap_or_else(|| entry.mountpoint.clone());
-            entry.last_good_ms = if made.id.is_some() { began } else { entry.last_good_ms };
-            entry.error.clone_from(&made.row.error);
-        });
-        noted.unwrap_or_else(|why| errln!("{why:#}"));
         made.id.inspect(|_| damage::clear(self.index.repository, name));
-        Ok(made)
+        let outcome = made.row.error.clone().map_or(Ok(began), Err);
+        Ok((made, outcome))
     }
 
-    fn attempt(&self, name: &str, subject: &Subject) -> (Made, Result<()>) {
-        let source = match subject {
-            Subject::Disks(disks) => Source::of_disks(disks),
-            Subject::Domain => Source::of_domain(name),
-            Subject::Unknown(why) => Err(anyhow!("{why}")),
-        };
+    fn attempt(&self, subject: &Subject) -> (Made, Result<()>) {
+        let source = subject.source();
         let points =
             source.iter().flat_map(|source| &source.disks).map(|disk| disk.mount.point.clone());
-        let mut made = Made { points: points.collect(), ..Made::new(name.into()) };
+        let mut made = Made { points: points.collect(), ..Made::new(subject.name.clone()) };
         let result = source.and_then(|source| self.back_up(&source, &mut made));
         (made, result)
     }
@@ -267,7 +204,7 @@ impl Run<'_> {
     fn back_up(&self, source: &Source, made: &mut Made) -> Result<()> {
         let prefix_of = |name: &str| {
             let user = digest(&format!("{}/{name}", self.index.repository.config.id));
-            format!("{SNAPSHOTS}{}-", &user[..8])
+            format!("{BACKED_UP}{}-", &user[..8])
         };
         let snapshot = format!("{}{}", prefix_of(&made.row.name), Id(random()).short());
         // An error costs only the warning.
@@ -298,15 +235,36 @@ impl Run<'_> {
         assert_eq!(result.is_ok(), is_durable, "only a durable backup replaces the last snapshot");
         let is_unwanted = |version: &Version| {
             let is_own = prefixes.iter().any(|prefix| version.name.starts_with(prefix));
-            is_own && (version.name == snapshot) != is_durable
+            match is_own {
+                true => (version.name == snapshot) != is_durable,
+                false => is_durable && self.is_abandoned(version, &prefix_of),
+            }
         };
         for disk in &source.disks {
             if let Err(why) = delete_own_snapshots(disk, is_unwanted) {
                 errln!("the next backup deletes a snapshot that is left: {why:#}");
             }
         }
-        made.row.read = job.end(result, format!("{} is backed up", made.row.name))?.bytes;
-        Ok(())
+        let ended = job.end(result, format!("{} is backed up", made.row.name));
+        if !self.is_archive {
+            source.disks.iter().filter_map(traits::become_thick).for_each(|why| errln!("{why}"));
+        }
+        ended.map(|summary| made.row.read = summary.bytes)
+    }
+
+    /// Whether a snapshot is that of another series, which has ended: its last backup is old, or
+    /// its disk has left its path. If it goes on after all, its next backup only reads more.
+    fn is_abandoned(&self, version: &Version, prefix_of: &dyn Fn(&str) -> String) -> bool {
+        let has_left = |last: &&Backup| {
+            let is_gone = |path: PathBuf| matches!(path.try_exists(), Ok(false));
+            last.name.starts_with('/')
+                && version.name.starts_with(&prefix_of(&last.name))
+                && series::real(decode(&last.name).as_ref())
+                    .map_or_else(|why| lunfs_pool::is_missing(&why), is_gone)
+        };
+        version.name.starts_with(BACKED_UP)
+            && (lunfs_sys::now_ms().saturating_sub(version.created_ms()) > ABANDONED_MS
+                || self.catalogue.lasts().iter().any(has_left))
     }
 }
 
@@ -374,6 +332,8 @@ impl Making<'_> {
             held.push((name.clone(), Hold::new(disk, &name, scratch, Damage::Refused)?));
         }
         self.made.row.frozen = source.snapshot(&live, self.snapshot)?;
+        // The end of the backup tries again, and says why not.
+        live.iter().for_each(|disk| drop(traits::stay_thick(disk)));
         Ok(held)
     }
 

@@ -9,6 +9,8 @@ use std::time::Duration;
 use lunfs_api::request;
 use lunfs_client::{control, wait};
 
+/// How many daemons a backup or a replication may outlive.
+pub const RESTARTS_MAX: u32 = 8;
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How long the next daemon may take.
 const RETURN_MAX: Duration = Duration::from_secs(180);

@@ -5,13 +5,13 @@
 //! | module | purpose |
 //! |---|---|
 //! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
-//! | `variables`, `source`, `monitor` | repositories; disks; outcomes |
-//! | `spellings` | the series of one disk in a pool |
+//! | `variables`, `source`, `monitor` | repositories; disks; findings |
+//! | `spellings`, `subjects` | the series of one disk in a pool; what a run works on |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |
 //! | `retention` | removing old backups |
-//! | `create`, `restore`, `inspect`, `supply`, `archive`, `mend` | the other commands |
+//! | `create`, `restore`, `inspect`, `supply`, `archive`, `mend`, `replicate` | commands |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -29,11 +29,13 @@ mod mend;
 mod monitor;
 mod pin;
 mod placement;
+mod replicate;
 mod restore;
 mod retention;
 mod settings;
 mod source;
 mod spellings;
+mod subjects;
 mod supply;
 mod variables;
 mod watch;
@@ -59,7 +61,6 @@ fn handle_signals() -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT].into_iter().chain(hang_up))?;
     std::thread::spawn(move || {
         for signal in &mut signals {
-            drop(monitor::conclude(None, |entry| entry.error = Some("it was stopped".into())));
             lunfs_restic::lock::release_all(Duration::from_secs(5));
             drop(signal_hook::low_level::emulate_default_handler(signal));
         }
@@ -105,6 +106,7 @@ fn run(settings: &Settings, command: &Command) -> Result<()> {
         Command::Prune(options) => retention::run(settings, options),
         Command::Watch => watch::run(settings),
         Command::Archive(options) => archive::run(settings, options),
+        Command::Replicate(options) => replicate::run(options, settings.options.json),
         Command::Supply(options) => supply::run(options),
     }
 }

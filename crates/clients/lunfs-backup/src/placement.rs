@@ -27,7 +27,7 @@ fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
 }
 
 /// Creates the directories of a new disk, but only on a volume.
-fn prepared(path: &Path, size: u64) -> Result<Disk> {
+pub fn prepared(path: &Path, size: u64) -> Result<Disk> {
     let path = &series::place(path, size)?;
     let absolute = std::path::absolute(path)?;
     let dir = absolute.parent().unwrap_or(&absolute);
@@ -84,10 +84,11 @@ pub fn define(
     name: &str,
     [xml, nvram]: [Option<Vec<u8>>; 2],
     targets: &[(&Stored, &Disk)],
+    write: fn(&str, &[u8]) -> Result<()>,
 ) -> Result<Option<String>> {
     let (_, first) = targets[0];
     let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
-    nvram.iter().try_for_each(|bytes| write_new(&beside("nvram"), bytes))?;
+    nvram.iter().try_for_each(|bytes| write(&beside("nvram"), bytes))?;
     let Some(xml) = xml.map(String::from_utf8).transpose()? else { return Ok(None) };
     let (xml, mut edits) = (Xml::parse(&xml)?, Vec::new());
     let mut point = |is_wanted: &dyn Fn(&Layer<'_>) -> bool, new: String| {
@@ -105,11 +106,11 @@ pub fn define(
     if nvram.is_some() {
         point(&|layer| layer.node.has_tag_name("nvram"), beside("nvram"));
     }
-    write_new(&beside("xml"), xml.edited(edits).as_bytes()).map(|()| Some(beside("xml")))
+    write(&beside("xml"), xml.edited(edits).as_bytes()).map(|()| Some(beside("xml")))
 }
 
 /// Writes a file, or completes what an earlier run has left of it.
-fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
+pub fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
     // Usually no member has the name. Whatever the error, no file is overwritten.
     let real = series::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
     ensure!(real == path, "{real} exists in its pool: move it away, and repeat the command");
@@ -125,4 +126,25 @@ fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
     file.write_all(rest)
         .and_then(|()| file.sync_all())
         .with_context(|| format!("cannot write {path}"))
+}
+
+/// Replaces a file as a whole, on whichever member of a pool it is.
+pub fn replace(path: &str, bytes: &[u8]) -> Result<()> {
+    let path = PathBuf::from(decode(path));
+    let path = series::real(&path).unwrap_or(path);
+    if fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) && fs::read(&path)? == bytes {
+        return Ok(());
+    }
+    let new = path.with_added_extension("new");
+    let write = || {
+        // The directory may belong to a user, who may have put a link there.
+        drop(fs::remove_file(&new));
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
+        file.write_all(bytes)?;
+        // Before the rename: a crash in between must not leave a short file under the name.
+        file.sync_all()?;
+        fs::rename(&new, &path)?;
+        path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+    };
+    write().with_context(|| format!("cannot write {}", encode(&path)))
 }

@@ -439,6 +439,6 @@ impl Restore<'_> {
             |path| self.tolerate(path, None, self.contents.file(path, manifest.files.get(path)));
         let nvram = if manifest.nvram.is_some() { file(NVRAM)? } else { None };
         let disks = Vec::from_iter(targets.iter().map(|target| (target.stored, &target.new)));
-        placement::define(name, [file(DEFINITION)?, nvram], &disks)
+        placement::define(name, [file(DEFINITION)?, nvram], &disks, placement::write_new)
     }
 }

@@ -80,6 +80,17 @@ impl Settings {
         given.before_defaults().map(|all| self.variables.get_or_init(|| all).clone())
     }
 
+    /// The location of the repository without its secrets, also if that cannot be opened. Empty if
+    /// it is unknown.
+    pub fn location(&self) -> String {
+        let location = self.variables().map(|all| all.0[REPOSITORY].clone()).unwrap_or_default();
+        let public = match (location.split_once("://"), location.rsplit_once('@')) {
+            (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
+            _ => location,
+        };
+        public.trim_end_matches('/').into()
+    }
+
     fn connect(&self, open: Open) -> Result<Repository> {
         self.variables()?.connect(open, self.options.timeout)
     }

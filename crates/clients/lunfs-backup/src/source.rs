@@ -288,7 +288,7 @@ impl Source {
             .filter(|domain| domain.has_agent)
             .map(|domain| GuestPause::new(domain, "domfsfreeze", "domfsthaw"));
         let frozen = frozen.and_then(|frozen| {
-            frozen.inspect_err(|why| errln!("the backup is as after a power loss: {why:#}")).ok()
+            frozen.inspect_err(|why| errln!("the snapshot is as after a power loss: {why:#}")).ok()
         });
         // Two volumes have no common instant, unless the guest stands still.
         let paused = running

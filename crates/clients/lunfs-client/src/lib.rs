@@ -10,14 +10,13 @@
 //! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
 //! | [`disk`], [`records`] | a disk, and requests about it; the records in `.lunfs` |
 //! | [`background`], [`job`] | the workers of `--no-wait`; finding and following jobs |
-//! | [`monitor`], [`backups`] | the state of daemons and of backups, for monitoring |
+//! | [`monitor`], [`watchlist`] | the state of daemons, and what is expected, for monitoring |
 
 #![forbid(unsafe_code)]
 // The print macros panic on a closed pipe and do not escape names. Use `lunfs_terminal::out`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod background;
-pub mod backups;
 pub mod control;
 pub mod disk;
 pub mod failure;
@@ -31,3 +30,4 @@ pub mod records;
 pub mod runtime;
 pub mod volume;
 pub mod wait;
+pub mod watchlist;

@@ -15,7 +15,7 @@ use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::{HostError, Mount, now_ms};
 use serde::Serialize;
 
-use crate::control;
+use crate::{control, fstab};
 
 /// A daemon that does not answer in this time counts as hung. Prometheus waits for 10 s.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,14 +40,17 @@ pub struct Failure {
     pub why: String,
 }
 
-/// The mounts at `dirs`, or all of this machine if there are none.
+/// The mounts at `dirs`. Without any: all of this machine, and the mount points of its fstab.
 pub fn targets(dirs: &[PathBuf]) -> Result<Vec<Target>> {
     let mounted = |mount: Mount| Target { point: mount.point.clone(), mount: Some(mount) };
     let mut targets: Vec<Target> = match dirs {
         [] => control::lunfs_mounts()?.into_iter().map(mounted).collect(),
         _ => Vec::new(),
     };
-    for dir in dirs {
+    // The diagnosis reports an fstab that cannot be read.
+    let at_boot =
+        if dirs.is_empty() { fstab::points(fstab::FSTAB).unwrap_or_default() } else { Vec::new() };
+    for dir in dirs.iter().chain(&at_boot) {
         let point = std::path::absolute(dir)?.components().collect();
         targets.push(control::mount_at(dir)?.map_or(Target { point, mount: None }, mounted));
     }

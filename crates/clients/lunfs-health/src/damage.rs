@@ -20,7 +20,7 @@ fn of_scrub(point: &str, status: &Status) -> Vec<Problem> {
     let Some(scrub) = &status.scrub else { return Vec::new() };
     let mut all = Vec::new();
     let mut add =
-        |code, what, advice| all.push(Problem { level: Level::Critical, code, what, advice });
+        |code, what: String, advice: String| all.push(Level::Critical.problem(code, what, advice));
     for finding in &scrub.findings {
         let advice = format!(
             "run `lunfs backup mend {point}/{}`, or send a replica its next stream. `lunfs scrub \
@@ -48,7 +48,7 @@ fn of_repair(point: &str, status: &Status) -> Option<Problem> {
         "see {point}/lost+found and the report of the repair, mend or restore what it names, and \
          then run `lunfs scrub --accept {point}`"
     );
-    Some(Problem { level: Level::Warning, code: "repaired", what, advice })
+    Some(Level::Warning.problem("repaired", what, advice))
 }
 
 fn problem(point: &str, damage: &Damage) -> Problem {
@@ -57,6 +57,7 @@ fn problem(point: &str, damage: &Damage) -> Problem {
         // The allocator skips a damaged group, so files work.
         level: if damage.owner == "volume" { Level::Warning } else { Level::Critical },
         code: "damaged",
+        subject: damage.block.to_string(),
         what: damage.describe(path.as_deref()),
         advice: damage.advice().into(),
     }

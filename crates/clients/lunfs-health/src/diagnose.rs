@@ -1,11 +1,10 @@
-//! The problems of a mount's daemon, its storage, the other hosts, its jobs and its space.
+//! The problems of a mount's daemon, its storage, the other hosts and its space.
 
 use std::cmp::Reverse;
 
-use lunfs_api::ErrorKind;
 use lunfs_api::reply::{
-    ClaimFailure, Counters, Export, Fullness, Host, HostState, Job, JobState, MountState, Overview,
-    Properties, Reserved,
+    ClaimFailure, Counters, Export, Fullness, Host, HostState, MountState, Overview, Properties,
+    Reserved,
 };
 use lunfs_api::watch::Status;
 use lunfs_rules::rejoin::STABLE;
@@ -94,7 +93,6 @@ fn of_facts(point: &str, facts: &Facts) -> Vec<Problem> {
     }
     problems.extend(of_unchecked(facts));
     problems.extend(of_rejoin(facts));
-    problems.extend(facts.watch.jobs.iter().filter_map(of_job));
     problems.extend(of_settings(facts));
     problems.extend(info.and_then(|info| of_space(point, &info.mount)));
     problems.extend(of_lagging_space(&facts.watch));
@@ -111,18 +109,6 @@ fn of_thin_pool(watch: &Status) -> Option<Problem> {
             "extend the pool on the array: the VMs resume by themselves. Deleting files of this \
              volume frees no space there",
         )
-    })
-}
-
-/// A recent job that the volume has failed, or that has left half a disk. A mistaken or overtaken
-/// request concerns only its sender, and a lost merge resumes by itself.
-fn of_job(job: &Job) -> Option<Problem> {
-    let is_lost = job.state == JobState::Lost && !job.kind.resumes();
-    let has_failed =
-        matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
-    (is_lost || has_failed).then(|| {
-        let advice = format!("`lunfs job info {}` says what is left, and what to do", job.id);
-        Level::Warning.problem("job_failed", format!("{job} has ended as {}", job.state), advice)
     })
 }
 

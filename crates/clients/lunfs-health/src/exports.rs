@@ -19,6 +19,7 @@ fn of_unserved(paths: &[String]) -> Option<Problem> {
     (!paths.is_empty()).then(|| Problem {
         level: Level::Critical,
         code: "export_unserved",
+        subject: String::new(),
         what: format!("no daemon serves {}", paths.join(", ")),
         advice: "the log says why. `lunfs restart DIR` tries again; otherwise stop the VM, and \
                  run `lunfs unexport --force FILE`"
@@ -105,42 +106,23 @@ fn of_state(export: &Export) -> Option<Problem> {
         ),
     };
     let of = export.path.as_ref().map(|path| format!(" of {path}")).unwrap_or_default();
-    Some(Problem { level, code, what: format!("the export{of} at {socket} {what}"), advice })
+    Some(level.problem(code, format!("the export{of} at {socket} {what}"), advice).about(socket))
 }
 
 fn of_lists(Disagreements { missing, differing }: &Disagreements) -> Vec<Problem> {
     let missing = (!missing.is_empty()).then(|| Problem {
         level: Level::Warning,
         code: "export_missing",
+        subject: String::new(),
         what: format!("listed, but not exported: {}", missing.join(", ")),
         advice: "run `lunfs export all`, which says why a line fails; or remove the line".into(),
     });
     let differing = (!differing.is_empty()).then(|| Problem {
         level: Level::Warning,
         code: "export_differs",
+        subject: String::new(),
         what: format!("listed with other options than it is exported: {}", differing.join(", ")),
         advice: "stop its clients, and run `lunfs export all`".into(),
     });
     missing.into_iter().chain(differing).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tests::is_in_schema;
-
-    #[test]
-    fn every_state_but_ok_is_a_problem_that_the_schema_lists() {
-        let of = |state| of_state(&Export { state, ..Export::default() });
-        assert!(of(Some(ExportState::Ok)).is_none() && of(None).is_none());
-        assert!(of_lists(&Disagreements::default()).is_empty());
-        let lists = Disagreements { missing: vec!["a:1".into()], differing: vec!["a:2".into()] };
-        let states = "moved replaced deleted snapshot_deleted awaits_reader guest_waits \
-                      guest_refused socket_lost write_protected no_keeper unknown \
-                      of_a_later_version";
-        let problems = states.split(' ').map(|state| of(Some(state.into())).expect(state));
-        for Problem { level, code, .. } in problems.chain(of_lists(&lists)) {
-            assert!(level != Level::Ok && is_in_schema(code), "{code}");
-        }
-    }
 }

@@ -1,10 +1,40 @@
-//! What is known about a mount point, before it is judged.
+//! What is known about a machine and its mount points, before it is judged.
 
+use lunfs_api::backup::Finding;
 use lunfs_api::reply::{Counters, Export, Host, Overview};
 use lunfs_api::watch::Status;
+use lunfs_api::watchlist::{Expectation, Watchlist};
 use lunfs_pool::watched::Watched;
 use lunfs_sys::HostError;
 use lunfs_sys::run::rejoin::Rejoin;
+
+/// All that is known of a machine.
+#[derive(Default)]
+pub struct Machine {
+    /// The encoded mount points that were asked for.
+    pub mounts: Vec<(String, Observation)>,
+    /// The other members of their pools.
+    pub other_members: Vec<(String, Observation)>,
+    /// What no daemon knows.
+    pub local: Local,
+    /// When this was gathered, since 1970.
+    pub now_ms: u64,
+}
+
+/// What the files of a machine say.
+#[derive(Default)]
+pub struct Local {
+    /// The expectations that no volume keeps.
+    pub expected: Vec<Expectation>,
+    /// What is wrong in its repositories.
+    pub findings: Vec<Finding>,
+    /// The encoded points of all its mounts.
+    pub mounted: Vec<String>,
+    /// The bytes that are available in `/run/lunfs`, if that exists.
+    pub run_free: Option<u64>,
+    /// Why some of this is missing.
+    pub unreadable: Vec<String>,
+}
 
 /// The state of a mount point.
 pub enum Observation {
@@ -20,6 +50,20 @@ pub enum Observation {
     Unreachable(String),
     /// The daemon runs.
     Answered(Box<Facts>),
+}
+
+impl Observation {
+    /// Whether a volume is mounted there, but serves no files.
+    pub(crate) fn is_down(&self) -> bool {
+        match self {
+            Observation::Dead(..) | Observation::Hung => true,
+            Observation::Answered(facts) => {
+                facts.info.as_ref().is_some_and(|info| info.mount.stopped.is_some())
+                    || facts.is_lease_expired()
+            }
+            Observation::NotMounted | Observation::Sealed | Observation::Unreachable(_) => false,
+        }
+    }
 }
 
 /// The replies of a daemon, and what its machine knows about the mount. Missing ones are empty.
@@ -39,6 +83,8 @@ pub struct Facts {
     pub hosts: Vec<Host>,
     /// The reply to `Exports`.
     pub exports: Vec<Export>,
+    /// The reply to `Watchlist`, if the daemon knows that.
+    pub watchlist: Option<Watchlist>,
     /// Why replies are missing.
     pub failure: Option<HostError>,
     /// The paths to the LUN.

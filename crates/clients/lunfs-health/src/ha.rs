@@ -10,8 +10,12 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
     let frozen = watch.holds.iter().filter(|hold| hold.is_frozen).map(|hold| Problem {
         level: Level::Critical,
         code: "lock_frozen",
+        subject: String::new(),
         what: format!("the holder of the lock {} is frozen", hold.name),
-        advice: "it goes on when this host has its lease again: check the storage".into(),
+        advice:
+            "it goes on when this host has its lease and its lock again: check the storage, and \
+                 see `journalctl -u lunfs-guard`"
+                .into(),
     });
     let mut problems: Vec<Problem> = frozen.collect();
     let Some(agent) = &watch.ha else { return problems };
@@ -20,6 +24,7 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
     problems.extend(reported.map(|problem| Problem {
         level: if problem.is_critical { Level::Critical } else { Level::Warning },
         code: codes().find(|code| *code == problem.code).unwrap_or("ha"),
+        subject: String::new(),
         what: problem.what.clone(),
         advice: problem.advice.clone(),
     }));
@@ -28,6 +33,7 @@ pub fn examine(watch: &Status) -> Vec<Problem> {
         problems.push(Problem {
             level: Level::Warning,
             code: "ha_no_agent",
+            subject: String::new(),
             what: "the HA agent of this machine does not run, so nothing is restarted here".into(),
             advice: "run `systemctl start lunfs-ha`; `lunfs ha status` shows the workloads".into(),
         });

@@ -42,7 +42,13 @@ impl Level {
         what: impl Into<String>,
         advice: impl Into<String>,
     ) -> Problem {
-        Problem { level: self, code, what: what.into(), advice: advice.into() }
+        Problem {
+            level: self,
+            code,
+            subject: String::new(),
+            what: what.into(),
+            advice: advice.into(),
+        }
     }
 }
 
@@ -53,6 +59,8 @@ pub struct Problem {
     pub level: Level,
     /// For scripts: a released name, which [`ProblemRow::code`] lists.
     pub code: &'static str,
+    /// Tells it from others with that code for as long as it lasts; may be empty.
+    pub subject: String,
     /// What is wrong.
     pub what: String,
     /// What to do.
@@ -60,6 +68,10 @@ pub struct Problem {
 }
 
 impl Problem {
+    pub(crate) fn about(self, subject: &str) -> Problem {
+        Problem { subject: subject.into(), ..self }
+    }
+
     /// Its form in JSON.
     pub fn to_row(&self) -> ProblemRow {
         ProblemRow {
@@ -76,7 +88,8 @@ record! {
     pub struct ProblemRow {
         /// `unknown`, `warning` or `critical`.
         pub level: String,
-        /// Mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
+        /// Machine: `no_mounts`, `state_unreadable`, `run_full`;
+        /// mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
         /// `rejoined`, `unreachable`, `query_failed`;
         /// storage: `lease_expired`, `storage_stalled`, `waiting`,
         /// `pool_full`, `no_queueing`, `locking_unsound`, `paths_lost`, `reservation_lost`,
@@ -89,12 +102,14 @@ record! {
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
-        /// `export_unserved`; jobs: `job_failed`; damage: `scrub_data`, `scrub_metadata`,
-        /// `repaired`, `damaged`; backups:
+        /// `export_unserved`; disks: `chain_long`, `disk_short`, `source_unreachable`,
+        /// `fill_stalled`, `fill_paused`; jobs: `job_failed`; damage: `scrub_data`,
+        /// `scrub_metadata`, `scrub_failed`, `scrub_overdue`, `repaired`, `damaged`; backups:
         /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
         /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
-        /// pools: `member_missing`, `members_split`, `moves_blocked`;
-        /// named locks: `lock_frozen`, and the codes of `ha status`.
+        /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
+        /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`;
+        /// named locks: `lock_frozen`, `ha_unreadable`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.
         pub what: String,

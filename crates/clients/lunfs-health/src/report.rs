@@ -1,12 +1,17 @@
-//! All problems of a mount, and the verdict about all mounts.
+//! The diagnosis of a machine: all problems of each mount, and the verdict about them.
 
 use std::cmp::Reverse;
 
-use crate::backups::{self, Backups};
+use lunfs_api::watchlist::{Expectation, Routine};
+
 use crate::diagnose::diagnose;
-use crate::facts::{Facts, Observation};
+use crate::expected::ExpectedRow;
+use crate::facts::{Facts, Local, Machine, Observation};
 use crate::problem::{Level, Problem};
-use crate::{damage, exports, ha, pools, sources};
+use crate::{backups, damage, exports, ha, pools, sources, watchlist};
+
+/// Below this, the daemons cannot log the writes of guests, nor save their state.
+const RUN_FREE_MIN: u64 = 1 << 20;
 
 /// A mount and what is wrong with it.
 pub struct Report {
@@ -14,25 +19,49 @@ pub struct Report {
     pub point: String,
     /// What is known about it.
     pub observation: Observation,
-    /// The worst first.
+    /// What is expected of its volume. The first report also has what only the machine keeps.
+    pub expected: Vec<ExpectedRow>,
+    /// The worst first. The first report also has those that concern no single mount.
     pub problems: Vec<Problem>,
 }
 
+/// All that `status`, the metrics, the page and hooks show of a machine's health.
+pub struct Diagnosis {
+    /// The mounts, and the mount points that lack one.
+    pub reports: Vec<Report>,
+    /// Why there are no reports, if so.
+    pub unexamined: Option<Problem>,
+    /// When the facts were gathered, since 1970.
+    pub now_ms: u64,
+}
+
 impl Report {
-    /// Judges an observation.
-    pub fn new(point: String, observation: Observation) -> Report {
-        let mut problems = diagnose(&point, &observation);
+    /// `down`: the mount points whose daemons are dead or hang.
+    fn new(point: String, observation: Observation, down: &[String], now_ms: u64) -> Report {
+        let (mut problems, mut expected) = (diagnose(&point, &observation), Vec::new());
         if let Observation::Answered(facts) = &observation {
             let watch = &facts.watch;
             let volume = facts.info.as_ref().and_then(|info| info.properties.volume.as_deref());
             problems.extend(exports::examine(facts));
             problems.extend(damage::examine(&point, watch));
             problems.extend(ha::examine(watch));
-            problems.extend(pools::examine(&point, volume, &facts.pool));
+            problems.extend(pools::examine(&point, volume, &facts.pool, down));
             problems.extend(watch.sources.iter().filter_map(|used| sources::examine(&point, used)));
+            problems.extend(watchlist::examine(&point, facts));
+            let listed = facts.watchlist.iter().flat_map(|list| &list.expected);
+            expected.extend(listed.map(|listed| with_last_scrub(listed.clone(), facts)));
         }
-        problems.sort_by_key(|problem| Reverse(problem.level));
-        Report { point, observation, problems }
+        let mut report = Report { point, observation, expected: Vec::new(), problems };
+        report.add_expected(&expected, now_ms);
+        report
+    }
+
+    fn add_expected(&mut self, all: &[Expectation], now_ms: u64) {
+        let mut rows =
+            Vec::from_iter(all.iter().map(|expected| ExpectedRow::new(expected, now_ms)));
+        rows.sort_by_cached_key(ExpectedRow::work);
+        self.problems.extend(rows.iter().filter_map(|row| row.problem(&self.point, now_ms)));
+        self.expected.extend(rows);
     }
 
     /// The level of its worst problem.
@@ -49,56 +78,93 @@ impl Report {
     }
 }
 
-/// Adds each problem of a backup to the report of its mount point. If there is no such report, the
-/// first one gets the problem, provided that its mount point `is_wanted`.
-pub fn add_backups(reports: &mut [Report], all: &Backups, is_wanted: impl Fn(&str) -> bool) {
-    let mut add = |point: &str, problem: Problem| {
-        let own = reports.iter().position(|report| report.point == point);
-        let index = own.or(is_wanted(point).then_some(0));
-        if let Some(report) = index.and_then(|index| reports.get_mut(index)) {
-            report.problems.push(problem);
+/// A scrub counts also if it was not expected yet, or a host of 0.5.0 has made it.
+fn with_last_scrub(mut expected: Expectation, facts: &Facts) -> Expectation {
+    let last = facts.watch.scrub.as_ref().and_then(|scrub| scrub.scrubbed_ms);
+    if let Some(ms) = last.filter(|_| expected.subject.kind == Routine::Scrub) {
+        expected.last_good_ms = expected.last_good_ms.max(ms);
+    }
+    expected
+}
+
+fn of_machine(local: &Local) -> impl Iterator<Item = Problem> {
+    let advice = "if access is denied, run `chmod 755 /var/lib/lunfs` as root; a damaged file is \
+                  replaced by the next backup, or by `lunfs pool list`";
+    let unreadable = local
+        .unreadable
+        .iter()
+        .map(move |why| Level::Unknown.problem("state_unreadable", why, advice));
+    let full = local.run_free.filter(|free| *free < RUN_FREE_MIN).map(|_| {
+        let what =
+            "/run/lunfs is full, so guests may not survive a crash or restart of their daemon";
+        Level::Warning.problem(
+            "run_full",
+            what,
+            "free space there, or enlarge it with `mount -o remount,size=`",
+        )
+    });
+    unreadable.chain(full)
+}
+
+impl Diagnosis {
+    /// Judges all that is known of a machine.
+    pub fn of(Machine { mounts, other_members, local, now_ms }: Machine) -> Diagnosis {
+        let all = mounts.iter().chain(&other_members);
+        let down =
+            Vec::from_iter(all.filter(|(_, seen)| seen.is_down()).map(|(point, _)| point.clone()));
+        let report = |(point, seen)| Report::new(point, seen, &down, now_ms);
+        let mut reports = Vec::from_iter(mounts.into_iter().map(report));
+        let Some(first) = reports.first_mut() else {
+            // A check that finds nothing to check must not pass.
+            let problem =
+                Level::Unknown.problem("no_mounts", "no lunfs volume is mounted", "mount one");
+            return Diagnosis { reports, unexamined: Some(problem), now_ms };
+        };
+        first.add_expected(&local.expected, now_ms);
+        first.problems.extend(of_machine(&local));
+        for finding in &local.findings {
+            let own = reports.iter().position(|report| report.point == finding.mountpoint);
+            // That of a mount which was not asked for is left out.
+            let index = own.or((!local.mounted.contains(&finding.mountpoint)).then_some(0));
+            index.inspect(|index| reports[*index].problems.push(backups::problem_of(finding)));
+        }
+        for report in &mut reports {
             report.problems.sort_by_key(|problem| Reverse(problem.level));
         }
-    };
-    for backup in &all.monitored {
-        if let Some(problem) = backups::examine(backup, all.now_ms) {
-            add(&backup.mountpoint, problem);
-        }
+        Diagnosis { reports, unexamined: None, now_ms }
     }
-    for finding in &all.findings {
-        add(&finding.mountpoint, backups::problem_of(finding));
-    }
-}
 
-/// The state of all mounts.
-pub struct Verdict {
+    /// That of a machine whose mounts could not be listed.
+    pub fn failed(why: String, now_ms: u64) -> Diagnosis {
+        let problem = Level::Unknown.problem("query_failed", why, "try again");
+        Diagnosis { reports: Vec::new(), unexamined: Some(problem), now_ms }
+    }
+
+    /// All problems, each with its mount point. That is empty if there is none.
+    pub fn problems(&self) -> impl DoubleEndedIterator<Item = (&str, &Problem)> {
+        let of_mounts = self.reports.iter().flat_map(|report| {
+            report.problems.iter().map(move |problem| (&*report.point, problem))
+        });
+        self.unexamined.iter().map(|problem| ("", problem)).chain(of_mounts)
+    }
+
     /// The level of the worst problem.
-    pub level: Level,
-    /// One line about that problem.
-    pub summary: String,
-}
+    pub fn level(&self) -> Level {
+        self.problems().map(|(_, problem)| problem.level).max().unwrap_or(Level::Ok)
+    }
 
-impl Verdict {
-    /// Names the first of the worst problems.
-    pub fn of(reports: &[Report]) -> Verdict {
-        let all = reports
-            .iter()
-            .flat_map(|report| report.problems.iter().map(move |problem| (report, problem)));
+    /// One line about the first of the worst problems.
+    pub fn summary(&self) -> String {
         // Reversed, since `max_by_key` returns the last of equals.
-        let worst = all.clone().rev().max_by_key(|(_, problem)| problem.level);
-        let (level, summary) = match (worst, reports) {
-            (Some((report, worst)), _) => {
-                let more = match all.count() - 1 {
-                    0 => String::new(),
-                    others => format!(" (and {others} more)"),
-                };
-                (worst.level, format!("{}: {}{more}", report.point, worst.what))
+        let worst = self.problems().rev().max_by_key(|(_, problem)| problem.level);
+        match (worst, self.problems().count(), &self.reports[..]) {
+            (Some((_, worst)), _, []) => worst.what.clone(),
+            (Some((point, worst)), 1, _) => format!("{point}: {}", worst.what),
+            (Some((point, worst)), all, _) => {
+                format!("{point}: {} (and {} more)", worst.what, all - 1)
             }
-            // A check that finds nothing to check must not pass.
-            (None, []) => (Level::Unknown, "no lunfs volume is mounted".into()),
-            (None, [only]) => (Level::Ok, format!("all is well with {}", only.point)),
-            (None, _) => (Level::Ok, format!("all is well with {} mounts", reports.len())),
-        };
-        Verdict { level, summary }
+            (None, _, [only]) => format!("all is well with {}", only.point),
+            (None, _, all) => format!("all is well with {} mounts", all.len()),
+        }
     }
 }

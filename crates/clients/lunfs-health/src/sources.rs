@@ -20,7 +20,7 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
         .map_or(String::new(), |why| format!(": {why}"));
     let remedy = "no write is lost, and the work goes on by itself once the cause has ended; \
                 a source that has changed needs `lunfs disk fill --from` (docs/instant.md)";
-    let (level, code, what, advice) = match source {
+    let (level, code, what, advice): (_, _, _, String) = match source {
         InUse { waited_ms: WAIT_MAX_MS.., .. }
         | InUse { waited_ms: 1000.., fault: Some(_), .. } => {
             let what = format!(
@@ -41,5 +41,5 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
         }
         _ => return None,
     };
-    Some(Problem { level, code, what, advice })
+    Some(level.problem(code, what, advice).about(&disk))
 }

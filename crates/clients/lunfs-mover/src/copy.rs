@@ -13,7 +13,7 @@ use lunfs_sys::text::decode;
 
 use crate::job::{Disks, Job, Options, Summary};
 use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
-use crate::plan::TEMPORARY;
+use crate::plan::{TEMPORARY, is_of_routine};
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
 use crate::{reader, scrub};
@@ -70,7 +70,9 @@ fn copy_contents(
     traits.modified = traits.modified.min(last.created);
     mirror.is_thick = with_traits && traits.is_thick;
     let is_wanted = |version: &Version| {
-        with_snapshots && (snapshot.is_none() || version.created <= last.created)
+        with_snapshots
+            && !is_of_routine(&version.name)
+            && (snapshot.is_none() || version.created <= last.created)
     };
     mirror.reach(&last, is_wanted, TransferStep::Copying)?;
     let partial = &mirror.target.disk;

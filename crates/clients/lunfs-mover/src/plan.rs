@@ -14,8 +14,18 @@ use siphasher::sip128::{Hasher128 as _, SipHasher24};
 
 /// Begins the names of the snapshots that a transfer makes for itself.
 pub const TEMPORARY: &str = "lunfs-transfer-";
+/// Begins the names of the snapshots on which the next backup builds.
+pub const BACKED_UP: &str = "lunfs-backup-";
+/// Begins the names of the snapshots of `lunfs replicate`.
+pub const REPLICATED: &str = "lunfs-replica-";
 /// The newest versions that a state names.
 const NAMED_MAX: usize = 64;
+
+/// Whether a routine of a disk keeps this snapshot for its next run. On any other disk, nothing
+/// would delete it.
+pub fn is_of_routine(name: &str) -> bool {
+    [BACKED_UP, REPLICATED].iter().any(|prefix| name.starts_with(prefix))
+}
 
 /// The ID of a version.
 pub fn id_of(lineage: &str, Version { name, created: (seconds, nanos), size }: &Version) -> String {

@@ -4,10 +4,7 @@ use std::cmp::Ordering;
 
 use lunfs_api::reply::Snapshot;
 
-use crate::plan::TEMPORARY;
-
-/// The prefixes of the snapshots that lunfs makes for itself.
-const INTERNAL: [&str; 2] = [TEMPORARY, "lunfs-backup-"];
+use crate::plan::{TEMPORARY, is_of_routine};
 
 /// The rules of a prune. A snapshot stays if either keeps it.
 pub struct Retention {
@@ -34,7 +31,7 @@ pub fn by_age(a: &Snapshot, b: &Snapshot) -> Ordering {
 }
 
 fn is_internal(name: &str) -> bool {
-    INTERNAL.iter().any(|prefix| name.starts_with(prefix))
+    name.starts_with(TEMPORARY) || is_of_routine(name)
 }
 
 impl Retention {
@@ -50,8 +47,8 @@ impl Retention {
         Choice { expired: snapshots, kept }
     }
 
-    /// The snapshots of transfers and backups must neither be deleted nor take the place of others,
-    /// unless the prefix names them.
+    /// The snapshots that lunfs makes for itself must neither be deleted nor take the place of
+    /// others, unless the prefix names them.
     fn applies_to(&self, name: &str) -> bool {
         name.starts_with(&self.prefix) && is_internal(name) == is_internal(&self.prefix)
     }

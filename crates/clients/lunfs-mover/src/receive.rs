@@ -11,12 +11,12 @@ use lunfs_api::transfer::{Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply};
-use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR};
+use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR, TOGETHER_XATTR};
 use lunfs_rules::disk_state::{Condition, Operation};
 
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline;
-use crate::plan::{Delta, State, TEMPORARY, id_of};
+use crate::plan::{Delta, REPLICATED, State, TEMPORARY, id_of};
 use crate::scrub::{self, Scrub, is_damage, patches};
 use crate::stream::{Begin, Change, Checksum, Reader, Trailer};
 use crate::target::{self, Target, current_of, state_of};
@@ -46,8 +46,9 @@ pub struct ReceiveRequest<'a> {
     pub has_new_source: bool,
 }
 
-/// After a failover, the schedule of the first site sends to the disk that is in production now.
-fn ensure_replica(disk: &Disk) -> Result<()> {
+/// Fails unless a disk takes streams. After a failover, the schedule of the first site sends to the
+/// disk that is in production now.
+pub fn ensure_replica(disk: &Disk) -> Result<()> {
     disk.check(Operation::Receive).map_err(|why| match is_refused_by(&why, Condition::Ordinary) {
         true => why.context("if this disk was promoted, it has the newer data: do not demote it"),
         false => why,
@@ -193,6 +194,45 @@ pub fn latest(disk: &Disk) -> Result<Version> {
     Ok(version)
 }
 
+/// The snapshot that stands for the replicas of one VM, or the wanted one if all have that. They
+/// arrive one by one, so it is the last of one of them, and the others may have a newer one.
+pub fn common_snapshot(replicas: &[Disk], wanted: Option<&str>) -> Result<String> {
+    let (mut histories, mut candidates) = (Vec::new(), Vec::from_iter(wanted.map(String::from)));
+    for replica in replicas {
+        ensure_replica(replica)?;
+        histories.push(replica.history()?.versions);
+        if wanted.is_none() {
+            candidates.push(latest(replica)?.name);
+        }
+    }
+    let is_common =
+        |name: &String| histories.iter().all(|all| all.iter().any(|version| version.name == *name));
+    candidates.iter().find(|name| is_common(name)).cloned().with_context(|| {
+        format!(
+            "not all of these replicas have {}; nothing was done: promote those that were not \
+             replicated together one by one",
+            candidates.join(" or ")
+        )
+    })
+}
+
+/// Fails if the other disks of a replica's VM may lack its last snapshot.
+fn ensure_whole_vm(disk: &Disk, last: Version) -> Result<Version> {
+    let Some(whole) = disk.xattr(TOGETHER_XATTR)? else { return Ok(last) };
+    let (whole, shown) = (String::from_utf8_lossy(&whole), disk.shown());
+    ensure!(
+        last.name == whole || !last.name.starts_with(REPLICATED),
+        "the other disks of its VM may lack the last snapshot of {shown}; nothing was done: name \
+         all of them in one `lunfs disk promote`, or promote {shown}@{whole}"
+    );
+    Ok(last)
+}
+
+/// Whether a snapshot is that of a demotion.
+pub fn is_of_demotion(name: &str) -> bool {
+    name.starts_with(DEMOTED)
+}
+
 fn last_received(disk: &Disk) -> Result<Version> {
     let (history, lineage, shown) = (disk.history()?, disk.lineage()?, disk.shown());
     let advice = if history.versions.is_empty() {
@@ -225,8 +265,8 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
     let pace = &target.job.pace;
     ensure!(
         lineage == target.lineage,
-        "the stream is of another disk. If that has replaced the original, send all of it to \
-         `lunfs receive --new-source`, which keeps the replica's snapshots"
+        "the stream is of another disk. If that is a second disk of this name, give it another \
+         replica. Only if it has replaced the original, send all of it with --new-source"
     );
     if target.state()?.versions.contains(&id_of(&lineage, &version)) {
         match is_patch.then(|| Scrub::open(&target.disk.mount)) {
@@ -321,7 +361,7 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
                 None
             }
             None if force => Some(last_received(disk)?),
-            None => Some(latest(disk)?),
+            None => Some(latest(disk).and_then(|last| ensure_whole_vm(disk, last))?),
         };
         let promotes = promoted.as_ref().map(|version| version.name.clone());
         if !force {

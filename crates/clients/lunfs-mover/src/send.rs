@@ -13,7 +13,7 @@ use lunfs_rules::disk_state::Operation;
 
 use crate::job::{Disks, Job, Options, Summary};
 use crate::pipeline::{self, PIECE, Piece};
-use crate::plan::{Delta, State, TEMPORARY, id_of, plan};
+use crate::plan::{Delta, State, TEMPORARY, id_of, is_of_routine, plan};
 use crate::reader::{self, Damage, Hold, Reader, Readers};
 use crate::scrub::{Verified, patches};
 use crate::stream::{Begin, Change, Writer};
@@ -44,10 +44,11 @@ pub fn send(order: &SendRequest<'_>, to: impl Write, options: &Options) -> Resul
     if order.snapshot.is_none() {
         source.check(Operation::Snapshot)?;
     }
+    let named = order.snapshot.map(|name| source.version(name)).transpose()?;
     let job = Job::start(JobKind::Send, &Disks::Reads(source), options)?;
     let write = |last: Version| write(order, &last, Writer::new(to), &job);
-    let sent = match order.snapshot {
-        Some(name) => source.version(name).and_then(write),
+    let sent = match named {
+        Some(version) => write(version),
         None => with_current_state(source, write),
     };
     job.end(sent, format!("{} is sent", source.shown()))
@@ -76,8 +77,8 @@ fn deltas(order: &SendRequest<'_>, lineage: &str, last: &Version) -> Result<Vec<
     let is_wanted = |version: &&Version| {
         order.with_snapshots && !state.versions.contains(&id_of(lineage, version))
     };
-    let mut wanted: Vec<Version> =
-        [last].into_iter().chain(earlier.take_while(is_wanted)).cloned().collect();
+    let earlier = earlier.take_while(is_wanted).filter(|version| !is_of_routine(&version.name));
+    let mut wanted: Vec<Version> = [last].into_iter().chain(earlier).cloned().collect();
     wanted.reverse();
     let mut deltas = plan(lineage, &all, &wanted, &state);
     if deltas.last().is_none_or(|delta| delta.version != *last) {

@@ -16,6 +16,8 @@ use crate::room::Room;
 
 /// Bytes of attributes that another disk inherits.
 const ATTRIBUTES_MAX: usize = 64 << 10;
+/// The part of a volume that a routine leaves available: more than `status` warns of.
+const LEFT_PERCENT: u64 = 15;
 const JOB_POLL: Duration = Duration::from_millis(20);
 
 /// Which attributes and permission bits pass on.
@@ -143,6 +145,44 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
     allocate().err().map(|why| {
         format!("it is thick, but short until `lunfs disk provision {shown} thick`: {why:#}")
     })
+}
+
+/// Gives a thick disk the space again that the snapshot of a routine has taken, unless that would
+/// leave its volume low on space.
+pub fn stay_thick(disk: &Disk) -> Result<()> {
+    if disk.xattr(THICK_XATTR)?.is_none() || disk.history()?.role.is_some() {
+        return Ok(());
+    }
+    let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+    if found.allocated >= found.size {
+        return Ok(());
+    }
+    let (needed, volume) = (found.size - found.allocated, disk.space()?);
+    let left = volume.f_blocks / 100 * LEFT_PERCENT * volume.f_frsize;
+    let volume = disk.space_for(needed + left)?;
+    ensure!(
+        volume.f_bavail * volume.f_frsize >= needed + left,
+        "its size again would leave less than {LEFT_PERCENT} % of the volume"
+    );
+    let before = modified(disk)?;
+    run_job(disk, request::StartProvision { path: disk.path(), thick: true })?;
+    // Otherwise a guest has written meanwhile.
+    if found.writer.flatten().is_none() { set_modified(disk, before) } else { Ok(()) }
+}
+
+/// Like [`stay_thick`], once a routine has deleted its older snapshot. Returns a warning if the
+/// disk stays short.
+pub fn become_thick(disk: &Disk) -> Option<String> {
+    let after_merge = |_| {
+        // The deleted snapshot holds its space until then.
+        run_job(disk, request::StartMerge { path: disk.path() })?;
+        stay_thick(disk)
+    };
+    let why = stay_thick(disk).or_else(after_merge).err()?;
+    Some(format!(
+        "{} is thick, but short, since the snapshot for the next run has its space: {why:#}",
+        disk.shown()
+    ))
 }
 
 pub(crate) fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> {

@@ -19,6 +19,7 @@
 //! | [`resolve`] | the file, directory or volumes that an argument means |
 //! | [`backing`] | the images that need a disk |
 //! | [`series`] | the name that backups know a disk by |
+//! | [`expected`] | the backups, replicas and scrubs that are expected, on whichever volume |
 //! | [`moves`] | moves files between members: drains, balances, and moves by hand |
 //! | [`disks`] | lists, resizes and deletes disks, with the checks that span members |
 //!
@@ -30,6 +31,7 @@
 
 pub mod backing;
 pub mod disks;
+pub mod expected;
 mod lookup;
 pub mod membership;
 mod memory;
@@ -45,6 +47,6 @@ pub mod verdict;
 pub mod watched;
 
 pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
-pub use self::memory::{Backlog, note_backlog, remembered, was_split};
+pub use self::memory::{Backlog, check_memory, note_backlog, remembered, was_split};
 pub use self::pool::{Member, Pool, Unresolved, is_missing, spelled};
 pub use self::survey::all;

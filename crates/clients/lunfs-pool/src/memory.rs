@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, ensure};
 use lunfs_sys::replace::{Outlives, replace};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,7 @@ fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     if fs::read(path).is_ok_and(|old| old == bytes) {
         return Ok(());
     }
+    lunfs_sys::state::open()?;
     fs::create_dir_all(DIRECTORY)?;
     let dir = File::open(DIRECTORY)?;
     dir.set_permissions(fs::Permissions::from_mode(0o755))?;
@@ -57,6 +59,20 @@ pub fn remembered() -> Vec<(Record, BTreeMap<String, Backlog>)> {
         Some((read(&path)?, read(&path.with_extension("backlog")).unwrap_or_default()))
     };
     paths.filter_map(both).collect()
+}
+
+/// Fails if [`remembered`] leaves out a pool that cannot be read.
+pub fn check_memory() -> anyhow::Result<()> {
+    let entries = match fs::read_dir(DIRECTORY) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries.with_context(|| format!("cannot read {DIRECTORY}"))?,
+    };
+    for path in entries.flatten().map(|entry| entry.path()) {
+        let is_record = path.extension().is_some_and(|kind| kind == "members");
+        let is_lost = is_record && read::<Record>(&path).is_none() && path.exists();
+        ensure!(!is_lost, "cannot read {}", path.display());
+    }
+    Ok(())
 }
 
 /// Remembers a pool, or forgets one that has no members.

@@ -98,6 +98,7 @@ pub use device::{OUTAGE_SILENCE, policy, settle};
 pub use directory::Directories;
 pub use error::{Error, Kind, Result};
 pub use file::Files;
+pub use file::attributes::Attributes;
 pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
@@ -126,6 +127,7 @@ pub use reservation::Agreement;
 pub use resignature::{Tuning, resignature, tune};
 pub use store::Store;
 pub use survey::locate::{DamagedPath, Notes};
+pub use survey::watchlist::SurveyedChain;
 pub use survey::{ImageHolder, Survey, SurveyedDirectory, SurveyedFile, SurveyedSnapshot};
 pub use traces::{TracedVolume, Traces};
 pub use types::{

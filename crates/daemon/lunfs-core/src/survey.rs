@@ -8,6 +8,7 @@
 //! - One read is in flight at a time, and their number is bounded.
 
 pub(crate) mod locate;
+pub(crate) mod watchlist;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -192,15 +193,22 @@ impl Reader<'_> {
     }
 
     async fn inode(&self, id: FileId) -> Option<Inode> {
+        self.try_inode(id).await.ok()?
+    }
+
+    /// `None`: its block has other contents.
+    async fn try_inode(&self, id: FileId) -> Result<Option<Inode>> {
         let volume = self.volume;
-        self.count_block().await.ok()?;
-        volume.members.geometry().group_of(id.addr)?;
+        self.count_block().await?;
+        if volume.members.geometry().group_of(id.addr).is_none() {
+            return Ok(None);
+        }
         let at = id.addr.plus(1);
         if let Some(Cached { meta: Meta::Inode(_), version, .. }) = self.cached(id.addr, at) {
-            return (version.birth == id.birth).then(|| volume.inodes.current(id));
+            return Ok((version.birth == id.birth).then(|| volume.inodes.current(id)));
         }
-        let bytes = volume.device.read(at, 1).await.ok()?;
-        Inode::decode(&bytes, volume.sb.volume, at).ok().filter(|it| it.version.birth == id.birth)
+        let inode = Inode::decode(&volume.device.read(at, 1).await?, volume.sb.volume, at);
+        Ok(inode.ok().filter(|inode| inode.version.birth == id.birth))
     }
 
     async fn find(&self, path: &str) -> Option<FileId> {

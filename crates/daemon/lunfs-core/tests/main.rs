@@ -79,3 +79,4 @@ mod two_hosts;
 mod unmap;
 mod unrecovered;
 mod upgrade;
+mod watchlist;

@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_cli::backup::{Archive, Common};
+use lunfs_cli::backup::{Archive, Common, Replicate};
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location::shown;
 
@@ -24,7 +24,17 @@ pub struct Options {
     _common: Common,
 }
 
-/// Repaths this process by `lunfs-backup`, with the same arguments.
+/// The arguments of `lunfs replicate`.
+#[derive(Args)]
+pub struct Replication {
+    #[command(flatten)]
+    _replicate: Replicate,
+    /// Print JSON
+    #[arg(long = "json")]
+    _json: bool,
+}
+
+/// Replaces this process by `lunfs-backup`, with the same arguments.
 pub fn run() -> Result<ExitCode> {
     let arguments = std::env::args_os().skip(1).skip_while(|argument| argument == "backup");
     // restic sends SIGHUP to the holder of a lock, to see whether it lives.

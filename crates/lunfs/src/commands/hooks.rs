@@ -1,5 +1,7 @@
 //! `lunfs hooks`: lists, tests and runs the programs in /etc/lunfs/hooks.d.
 
+pub mod problems;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,6 +13,9 @@ use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::time;
+
+/// The default of `--timeout`.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -37,6 +42,9 @@ enum Action {
     /// Call the hooks for their pending events now: exit code 1 if one fails. Daemons do this
     /// by themselves
     Run(Selection),
+    /// Queue an event for each problem of `lunfs status` that has begun or ended, and run the
+    /// hooks. lunfs-hooks.timer does this every minute
+    Check,
     /// Queue an event named `test`, and run the hooks
     Test(Selection),
 }
@@ -92,6 +100,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let (hooks, has_run) = match &options.action {
         None | Some(Action::List) => (directories.list(), false),
         Some(Action::Run(selection)) => (run_all(&directories, selection, None)?, true),
+        Some(Action::Check) => {
+            problems::queue(&directories)?;
+            (run_all(&directories, &Selection { name: None, timeout: TIMEOUT }, None)?, true)
+        }
         Some(Action::Test(selection)) => {
             let message = "this is a test of the hook".into();
             let notice = Notice { message, ..Notice::new("test", "test", "test") };
@@ -102,6 +114,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let has_failed = has_run && rows.iter().any(|row| row.failure.is_some());
     match options.json {
         true => out::json(Output { directory: encode(&directories.hooks), hooks: rows }),
+        false if matches!(options.action, Some(Action::Check)) && !has_failed => {}
         false if rows.is_empty() => outln!("no hooks in {}", directories.hooks.display()),
         false => print(&rows),
     }

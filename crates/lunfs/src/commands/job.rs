@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
+use lunfs_api::watchlist::Change;
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_client::background::{self, Saved};
 use lunfs_client::failure::{CouldNotRun, is_reply};
 use lunfs_client::{job, location};
+use lunfs_pool::expected::Expectations;
 use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::now_ms;
 use lunfs_sys::run::jobs::saved_jobs;
@@ -47,6 +49,8 @@ enum Command {
     Wait(Wait),
     /// Stop a job, and wait until it has cleaned up
     Cancel(Named),
+    /// End the warning about failed jobs, on all hosts
+    Dismiss(Dismiss),
 }
 
 #[derive(Args)]
@@ -76,6 +80,16 @@ struct Wait {
     timeout: Option<Duration>,
 }
 
+#[derive(Args)]
+struct Dismiss {
+    /// IDs of the jobs, as `lunfs status` shows them
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    ids: Vec<String>,
+    /// All failed jobs of the volumes that this machine has mounted
+    #[arg(long)]
+    all: bool,
+}
+
 record! {
     /// The output of `job list --json`.
     pub struct Listing {
@@ -93,11 +107,26 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             let job = job::find(id)?.follow(|| false, *timeout)?;
             Ok(report(&job, &JobState::Done, *json))
         }
+        Command::Dismiss(options) => dismiss(options),
         Command::Cancel(Named { id, json }) => {
             let job = job::find(id)?.cancel()?.follow(|| false, None)?;
             Ok(report(&job, &JobState::Cancelled, *json))
         }
     }
+}
+
+fn dismiss(Dismiss { ids, all }: &Dismiss) -> Result<ExitCode> {
+    let (lists, mut left) = (Expectations::read(), ids.clone());
+    for (store, list) in lists.lists() {
+        for job in list.failed.iter().filter(|job| *all || ids.contains(&job.id)) {
+            store.change(vec![Change::Dismiss(job.id.clone())])?;
+            outln!("job {} is dismissed", job.id);
+            left.retain(|id| *id != job.id);
+        }
+    }
+    lists.unreadable.iter().for_each(|why| errln!("{why:#}"));
+    ensure!(left.is_empty(), "no writable mount lists a failed job {}", left.join(", "));
+    Ok(if *all && !lists.unreadable.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Prints how a job has ended. Any other state than `wanted` is a failure.

@@ -1,6 +1,7 @@
 //! `lunfs metrics`: prints or serves the metrics of this machine's mounts. It is a process of its
 //! own, so that it can report a dead or hung daemon.
 
+mod diagnosed;
 mod family;
 mod mount;
 mod series;
@@ -22,14 +23,22 @@ use lunfs_terminal::out::{self, outln};
 
 use self::family::{Family, Sample};
 use self::text::Format;
+use crate::commands::status;
 use crate::http::{Address, Listener, Request, Response};
 
 /// The least time between two queries of the daemons, however many clients ask.
 const INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a diagnosis is served, since it reads the volumes.
+const DIAGNOSIS_VALID: Duration = Duration::from_secs(5);
+/// How long a daemon may take for it. Prometheus waits for 10 s.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// A query of all daemons.
 struct Query {
     began: Instant,
+    /// The metrics of the last diagnosis, and when that ended.
+    diagnosed: Option<(Vec<Family>, Instant)>,
     result: Result<Vec<Family>>,
 }
 
@@ -77,7 +86,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(address) = &options.listen {
         return serve(options, address);
     }
-    let families = collect(options)?;
+    let families = collect(options, &mut None)?;
     match options.json {
         true => out::json(Output { metrics: Some(samples(&families)), url: None }),
         false => {
@@ -99,7 +108,8 @@ fn serve(options: &Options, address: &Address) -> Result<ExitCode> {
         true => out::json(Output { metrics: None, url: Some(url) }),
         false => outln!("serving metrics at {url}"),
     }
-    let latest = Mutex::new(Query { began: Instant::now(), result: Ok(Vec::new()) });
+    let latest =
+        Mutex::new(Query { began: Instant::now(), diagnosed: None, result: Ok(Vec::new()) });
     listener.serve(&|request| respond(request, options, &latest))
 }
 
@@ -119,7 +129,8 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> R
     let mut latest = locked(latest);
     if latest.began <= asked {
         std::thread::sleep(INTERVAL.saturating_sub(latest.began.elapsed()));
-        *latest = Query { began: Instant::now(), result: collect(options) };
+        latest.began = Instant::now();
+        latest.result = collect(options, &mut latest.diagnosed);
     }
     match &latest.result {
         Ok(all) => Response::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
@@ -128,11 +139,19 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> R
 }
 
 /// Asks all daemons at once, so that hung ones do not add up.
-fn collect(options: &Options) -> Result<Vec<Family>> {
-    let targets = monitor::targets(&resolve::watched_points(&options.dirs))?;
+fn collect(
+    options: &Options,
+    diagnosed: &mut Option<(Vec<Family>, Instant)>,
+) -> Result<Vec<Family>> {
+    let points = resolve::watched_points(&options.dirs);
+    let targets = monitor::targets(&points)?;
+    diagnosed.take_if(|(_, ended)| ended.elapsed() > DIAGNOSIS_VALID);
+    let diagnose =
+        || (diagnosed::families(&status::diagnose(&points, DIAGNOSIS_TIMEOUT)), Instant::now());
     let statuses: Option<Vec<_>> = std::thread::scope(|scope| {
         let threads: Vec<_> =
             targets.iter().map(|target| scope.spawn(|| target.status(None))).collect();
+        diagnosed.get_or_insert_with(diagnose);
         threads.into_iter().map(|thread| thread.join().ok()).collect()
     });
     let mut statuses = statuses.context("a query has panicked")?;
@@ -142,7 +161,14 @@ fn collect(options: &Options) -> Result<Vec<Family>> {
             statuses.iter_mut().flatten().flat_map(|status| status.damage.iter_mut().flatten());
         damage.for_each(|damage| damage.path = None);
     }
-    Ok(series::families(&targets, &statuses))
+    let diagnosed = diagnosed.iter().flat_map(|(families, _)| families.clone());
+    Ok(series::families(&targets, &statuses).into_iter().chain(diagnosed).collect())
+}
+
+/// The lines that show a diagnosis.
+#[cfg(test)]
+pub fn lines_of(diagnosis: &lunfs_health::Diagnosis) -> Vec<String> {
+    text::lines(&diagnosed::families(diagnosis), Format::Prometheus)
 }
 
 fn samples(families: &[Family]) -> Vec<Row> {

@@ -10,6 +10,7 @@ mod demo;
 mod df;
 mod diff;
 mod disk;
+mod expect;
 mod export;
 mod exports;
 mod fence;
@@ -85,6 +86,8 @@ enum Command {
     ///
     /// Exit code 0: ok. 1: warning. 2: critical. 3: unknown.
     Status(status::Options),
+    /// List, add and remove the backups, replicas and scrubs that `status` expects
+    Expect(expect::Options),
     /// Show the space of mounted volumes
     Df(df::Options),
     /// Show the properties of a volume or mount
@@ -117,6 +120,8 @@ enum Command {
     Clone(clone::Options),
     /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
+    /// Keep replicas of disks and VMs up to date at another site, over ssh
+    Replicate(backup::Replication),
     /// Write snapshots to a stream, whole or as changes, for a replica at another site
     Send(send::Options),
     /// Apply the output of `lunfs send` to a replica
@@ -154,7 +159,7 @@ enum Command {
     Metrics(metrics::Options),
     /// Serve a read-only web page about this machine's mounts
     Ui(ui::Options),
-    /// List, test and run the programs that are called on takeovers, low space and lost paths
+    /// List, test and run the programs that are called on problems and takeovers
     Hooks(hooks::Options),
     /// Check a volume: exit code 0 clean, 1 errors found, 2 could not run
     Check(check::Options),
@@ -199,6 +204,7 @@ impl Command {
             Command::Disk(options) => options.only_prints(),
             Command::Snapshot(options) => options.only_prints(),
             Command::Job(options) => options.only_prints(),
+            Command::Expect(options) => options.only_prints(),
             Command::Hooks(options) => options.only_prints(),
             Command::Export(options) => options.only_prints(),
             Command::Ha(options) => options.only_prints(),
@@ -233,6 +239,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Pool(options) => pool::run(&options),
         Command::Restart(options) => restart::run(&options),
         Command::Status(options) => status::run(&options),
+        Command::Expect(options) => expect::run(&options),
         Command::Df(options) => df::run(&options),
         Command::Info(options) => info::run(&options),
         Command::Hosts(options) => hosts::run(&options),
@@ -251,7 +258,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
         Command::Import(options) => import::run(&options),
-        Command::Backup(_) | Command::Archive(_) => backup::run(),
+        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) => backup::run(),
         Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),

@@ -141,9 +141,14 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
         }
         Command::Remove(Remove { dirs, force, forget, json }) => {
             let removal = Removal { is_forced: *force, forgets: *forget };
-            let record = membership::remove(&points(dirs)?, removal, |pool, member| {
+            let points = points(dirs)?;
+            let record = membership::remove(&points, removal, |pool, member| {
                 remains::prepare_removal(pool, member, &TENANTS)
             })?;
+            let passed = lunfs_pool::expected::pass_on(&points, &record);
+            lunfs_pool::expected::warn(
+                passed.context("the pool may not expect all its backups until their next run"),
+            );
             list::changed(&record, *json)
         }
         Command::List(options) => list::run(options),

@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -11,8 +12,9 @@ use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
 use lunfs_mover::receive;
-use lunfs_pool::resolve;
+use lunfs_pool::{expected, resolve};
 use lunfs_terminal::out::outln;
+use lunfs_terminal::time;
 use rustix::fs::{FileType, fstat};
 
 use super::transfer::{self, report};
@@ -34,6 +36,10 @@ pub struct Options {
     /// Begin although the data may not fit
     #[arg(long)]
     force: bool,
+    /// `lunfs status` warns once its newest snapshot is older [default: as before; at first 7d]
+    #[arg(long, value_name = "AGE", value_parser = time::age)]
+    #[arg(conflicts_with_all = ["state", "promote"])]
+    monitor: Option<Duration>,
     #[command(flatten)]
     rate: Rate,
     #[command(flatten)]
@@ -45,7 +51,7 @@ pub struct Options {
 
 /// Reads the stream from stdin.
 pub fn run(
-    Options { disk, state, promote, new_source, force, rate, waiting, json }: &Options,
+    Options { disk, state, promote, new_source, force, monitor, rate, waiting, json }: &Options,
 ) -> Result<ExitCode> {
     let disk = Disk::named(&resolve::replica(disk)?)?;
     if *state {
@@ -66,6 +72,6 @@ pub fn run(
     let order =
         receive::ReceiveRequest { to: &disk, promotes: *promote, has_new_source: *new_source };
     let receive = || receive::receive(&order, io::stdin().lock(), &options);
-    report(disk.shown(), "is received", *json, receive)?;
+    report(disk.shown(), "is received", *json, || expected::receiving(&disk, *monitor, receive))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -16,9 +16,9 @@ use lunfs_client::failure::CouldNotRun;
 use lunfs_terminal::out::{self, outln};
 
 use crate::commands::{
-    Arguments, attach, check, demo, df, diff, disk, export, exports, fence, format, ha, hooks,
-    hosts, import, info, inspect, job, locks, metrics, mount, pool, probe, restart, schema, scrub,
-    snapshot, status, transfer, ui, unexport, unmount,
+    Arguments, attach, check, demo, df, diff, disk, expect, export, exports, fence, format, ha,
+    hooks, hosts, import, info, inspect, job, locks, metrics, mount, pool, probe, restart, schema,
+    scrub, snapshot, status, transfer, ui, unexport, unmount,
 };
 use crate::source::sharing;
 
@@ -39,6 +39,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     backup::Listing,
     backup::Mended,
     backup::Pruned,
+    backup::Replicated,
     backup::Restored,
     backup::Verified,
     backup::Watched,
@@ -52,6 +53,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     disk::marks::Marked,
     disk::map::Output,
     disk::replica::Output,
+    expect::Output,
     export::Started,
     export::configured::Output,
     exports::Output,
@@ -280,6 +282,7 @@ mod tests {
         ("ha agent", "it runs as a service, and its log is JSON"),
         ("ha forget", "it has no result but its exit code"),
         ("ha info", "it prints XML"),
+        ("job dismiss", "it has no result but its exit code"),
         ("reaper", "hidden; the output is that of its command"),
         ("lock", "the output is that of its command"),
         ("keeper", "hidden; it prints nothing"),
@@ -292,8 +295,8 @@ mod tests {
     /// Each command that can be run, and whether it has `--json`.
     fn commands() -> BTreeMap<String, bool> {
         fn walk(command: &clap::Command, name: &str, found: &mut BTreeMap<String, bool>) {
-            // Only `lunfs-backup` needs these, as the other names of `archive` and `supply`.
-            if ["backup archive", "backup supply"].contains(&name) {
+            // Only `lunfs-backup` needs these, as the other names of three commands.
+            if ["backup archive", "backup replicate", "backup supply"].contains(&name) {
                 return;
             }
             // A released schema has a section for it.

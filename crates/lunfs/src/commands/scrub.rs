@@ -19,6 +19,7 @@ use lunfs_core::Kind;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_mover::job;
 use lunfs_mover::scrub::{Coverage, Scrub};
+use lunfs_pool::expected::{self, Expectations, Limit};
 use lunfs_pool::resolve::{self, Mounts};
 use lunfs_sys::{Mount, now_ms};
 use lunfs_terminal::out::{self, errln, outln};
@@ -39,6 +40,9 @@ pub struct Options {
     /// With --all: skip a volume whose last complete scrub is younger, as in 7d
     #[arg(long, value_name = "AGE", value_parser = time::age, conflicts_with = "dir")]
     older_than: Option<Duration>,
+    /// From now on, `lunfs status` warns if a scrub fails, or the last one is older, as in 14d
+    #[arg(long, value_name = "AGE", value_parser = time::age, conflicts_with = "accept")]
+    monitor: Option<Duration>,
     /// Read nothing, but take the damaged data for right from now on, and end the warning about the
     /// losses of a repair
     #[arg(long, conflicts_with_all = ["all", "no_wait"])]
@@ -79,6 +83,16 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(code) = options.waiting.detach(JobKind::Scrub, options.json)? {
         return Ok(code);
     }
+    if let Some(age) = options.monitor {
+        for mount in found.iter().filter(|mount| !mount.is_read_only()) {
+            let (subject, own) = (expected::scrub(), || Some(mount.clone()));
+            expected::warn(Expectations::of_volume(mount).expect(
+                &subject,
+                Limit::Given(age),
+                &own,
+            ));
+        }
+    }
     let mover = transfer::options(options.rate, "the next scrub resumes")?;
     let mover = job::Options { makes_way: Some(Default::default()), ..mover };
     let is_sound = match is_single {
@@ -94,7 +108,9 @@ fn all(mounts: &[Mount], options: &Options, mover: &job::Options) -> Result<bool
     for mount in mounts.iter().filter(|mount| !mount.is_read_only()) {
         let result = match Scrub::open(mount) {
             Err(error) if options.all && failure_of(&error).kind == ErrorKind::Busy => continue,
-            Ok(scrub) if scrub.summary.scrubbed_ms.is_some_and(is_recent) => continue,
+            Ok(scrub) if scrub.summary.scrubbed_ms.is_some_and(is_recent) && !has_failed(mount) => {
+                continue;
+            }
             scrub => scrub.and_then(|scrub| one(scrub, mount, options, mover)),
         };
         let result = result.inspect_err(|error| errln!("{}: {error:#}", shown(&mount.point)));
@@ -103,11 +119,17 @@ fn all(mounts: &[Mount], options: &Options, mover: &job::Options) -> Result<bool
     Ok(is_sound)
 }
 
+/// Whether the last attempt at an expected scrub has failed, so that `status` asks for another.
+fn has_failed(mount: &Mount) -> bool {
+    let all = Expectations::of_volume(mount).of_subject(&expected::scrub());
+    all.iter().any(|found| found.error.is_some())
+}
+
 /// Returns whether the volume is sound.
 fn one(mut scrub: Scrub, mount: &Mount, options: &Options, mover: &job::Options) -> Result<bool> {
     let Coverage { compared, first_read, unverified } = match options.accept {
         true => scrub.accept().map(|()| Coverage::default())?,
-        false => read_all(&mut scrub, mount, mover)?,
+        false => attempt(mount, || read_all(&mut scrub, mount, mover))?,
     };
     if scrub.repaired_ms.is_some() && !options.accept {
         errln!("a repair has lost data, and only its report names the ranges without checksums");
@@ -132,6 +154,16 @@ fn one(mut scrub: Scrub, mount: &Mount, options: &Options, mover: &job::Options)
     };
     outln!("{point}: {done}; {}", verdict(&summary));
     Ok(is_sound)
+}
+
+/// Runs a scrub, and notes its outcome if it is expected. Damage is no failure of the scrub.
+fn attempt(mount: &Mount, work: impl FnOnce() -> Result<Coverage>) -> Result<Coverage> {
+    let (mut list, began) = (Expectations::of_volume(mount), now_ms());
+    expected::warn(list.begin(&[expected::scrub()], None));
+    let result = work();
+    let outcome = result.as_ref().map(|_| began).map_err(|why| format!("{why:#}"));
+    expected::warn(list.end(&expected::scrub(), &outcome));
+    result
 }
 
 /// Checks the metadata and reads the snapshots.

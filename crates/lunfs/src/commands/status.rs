@@ -4,6 +4,8 @@
 //! line and the exit code follow the convention of Nagios plugins.
 
 mod observe;
+#[cfg(test)]
+mod tests;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -15,14 +17,19 @@ use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
 use lunfs_api::reply::{Assumptions, Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
+use lunfs_api::watchlist::Routine;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
-use lunfs_health::{Facts, Level, LunPath, Problem, ProblemRow, Report, Verdict, add_backups, ago};
+use lunfs_health::{Diagnosis, ExpectedRow, Facts, LunPath, Problem, ProblemRow, Report, ago};
+use lunfs_pool::resolve;
 use lunfs_pool::watched::Watched;
-use lunfs_sys::text::encode;
+use lunfs_sys::now_ms;
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
+
+/// How long a daemon may take to answer, unless a user says otherwise.
+pub const TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -46,6 +53,8 @@ record! {
         pub summary: String,
         /// The mounts, and the mount points that lack one.
         pub mounts: Vec<MountRow>,
+        /// Why there are no mounts, if so.
+        pub problems: Vec<ProblemRow>,
     }
 
     /// A mount point in the output.
@@ -56,6 +65,8 @@ record! {
         pub status: String,
         /// The worst first.
         pub problems: Vec<ProblemRow>,
+        /// The backups, replicas and scrubs that are expected.
+        pub expected: Vec<ExpectedRow>,
         /// The running jobs, then up to 5 that ended in the last 10 minutes.
         pub jobs: Vec<Job>,
         /// The state of `lunfs upgrade`: `available`, `begun` or `complete`; null if unknown.
@@ -76,37 +87,37 @@ record! {
 
 /// Exit code 0: all is well. 1: warning. 2: critical. 3: unknown.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    let (reports, Verdict { level, summary }) =
-        match reports(options.dir.as_deref(), options.timeout) {
-            Ok(mut reports) => {
-                let is_wanted = |point: &str| options.dir.is_none() || point.is_empty();
-                add_backups(&mut reports, &observe::backups(), is_wanted);
-                let verdict = Verdict::of(&reports);
-                (reports, verdict)
-            }
-            Err(e) => (Vec::new(), Verdict { level: Level::Unknown, summary: format!("{e:#}") }),
-        };
+    let diagnosis = diagnose_argument(options.dir.as_deref(), options.timeout);
     if options.json {
-        let mounts = reports.iter().map(row).collect();
-        out::json(Output { status: level.name().into(), summary, mounts });
+        out::json(output(&diagnosis));
     } else {
-        // Nagios takes what follows a bar for performance data.
-        outln!("{}: {}", level.name().to_uppercase(), summary.replace('|', "/"));
-        reports.iter().for_each(print);
+        lines(&diagnosis).iter().for_each(|line| outln!("{line}"));
     }
-    Ok(ExitCode::from(level.exit_code()))
+    Ok(ExitCode::from(diagnosis.level().exit_code()))
 }
 
-fn reports(dir: Option<&Path>, timeout: Duration) -> Result<Vec<Report>> {
-    let observed = observe::all(dir, timeout)?.into_iter();
-    Ok(observed.map(|(point, seen)| Report::new(encode(point), seen)).collect())
+/// The diagnosis of the mounts that an argument stands for, or of all.
+pub fn diagnose_argument(dir: Option<&Path>, timeout: Duration) -> Diagnosis {
+    match dir.map(resolve::points).transpose() {
+        Ok(points) => diagnose(&points.unwrap_or_default(), timeout),
+        Err(why) => Diagnosis::failed(format!("{why:#}"), now_ms()),
+    }
 }
 
-/// The problems of one mount, for the page.
-pub fn problems_of(point: &Path, timeout: Duration) -> Result<Vec<ProblemRow>> {
-    let mut reports = reports(Some(point), timeout)?;
-    add_backups(&mut reports, &observe::backups(), lunfs_client::backups::lacks_mount());
-    Ok(reports.iter().flat_map(|report| &report.problems).map(Problem::to_row).collect())
+/// The diagnosis of the mounts at these paths; without any, of all that exist or should.
+pub fn diagnose(paths: &[PathBuf], timeout: Duration) -> Diagnosis {
+    let failed = |why| Diagnosis::failed(format!("{why:#}"), now_ms());
+    observe::machine(paths, timeout).map_or_else(failed, Diagnosis::of)
+}
+
+/// A diagnosis for scripts and for the page.
+pub fn output(diagnosis: &Diagnosis) -> Output {
+    Output {
+        status: diagnosis.level().name().into(),
+        summary: diagnosis.summary(),
+        mounts: diagnosis.reports.iter().map(row).collect(),
+        problems: diagnosis.unexamined.iter().map(Problem::to_row).collect(),
+    }
 }
 
 fn row(report: &Report) -> MountRow {
@@ -116,6 +127,7 @@ fn row(report: &Report) -> MountRow {
         mountpoint: report.point.clone(),
         status: report.level().name().into(),
         problems: report.problems.iter().map(Problem::to_row).collect(),
+        expected: report.expected.clone(),
         jobs: watch.map(|watch| watch.jobs.clone()).unwrap_or_default(),
         upgrade: watch.and_then(|watch| watch.upgrade.clone()),
         assumptions: watch.and_then(|watch| watch.assumptions.clone()),
@@ -125,23 +137,47 @@ fn row(report: &Report) -> MountRow {
     }
 }
 
-fn print(report: &Report) {
-    outln!("");
-    outln!("{}: {}", report.point, report.level().name());
-    if let Some(facts) = report.facts() {
-        print_facts(&report.point, facts);
+/// A diagnosis for people.
+fn lines(diagnosis: &Diagnosis) -> Vec<String> {
+    // Nagios takes what follows a bar for performance data.
+    let (level, summary) = (diagnosis.level(), diagnosis.summary().replace('|', "/"));
+    let mut lines = vec![format!("{}: {summary}", level.name().to_uppercase())];
+    for report in &diagnosis.reports {
+        lines.extend([String::new(), format!("{}: {}", report.point, report.level().name())]);
+        let mut line = |title: &str, text: String| lines.push(format!("  {title:10}{text}"));
+        if let Some(facts) = report.facts() {
+            describe_facts(&report.point, facts, &mut line);
+        }
+        describe_expected(&report.expected, diagnosis.now_ms, &mut line);
+        for problem in &report.problems {
+            line(&problem.level.name().to_uppercase(), problem.what.clone());
+            line("  to do", problem.advice.clone());
+        }
     }
-    for problem in &report.problems {
-        outln!("  {:10}{}", problem.level.name().to_uppercase(), problem.what);
-        outln!("  {:10}{}", "  to do", problem.advice);
+    lines
+}
+
+fn describe_expected(rows: &[ExpectedRow], now_ms: u64, line: &mut dyn FnMut(&str, String)) {
+    let backups = rows.iter().filter(|row| row.subject.kind == Routine::Backup);
+    let (good, all) = (backups.clone().filter(|row| row.state == "ok").count(), backups.count());
+    if all > 0 {
+        line("backups", format!("{good} of {all} are up to date; see `lunfs expect list`"));
+    }
+    for row in rows {
+        let (name, age) = (&row.subject.name, row.age(now_ms));
+        match row.subject.kind {
+            Routine::Replica => line("replica", format!("{name}: {age}")),
+            Routine::Replication => line("replica", format!("{}: {age}", row.work())),
+            _ => {}
+        }
     }
 }
 
-fn print_facts(
+fn describe_facts(
     point: &str,
     Facts { info, hosts, exports, paths, watch, counters, source, pool, .. }: &Facts,
+    line: &mut dyn FnMut(&str, String),
 ) {
-    let line = |title: &str, text: String| outln!("  {title:10}{text}");
     let source = location::source_shown(source);
     let info = info.clone().unwrap_or_default();
     let access = if info.mount.read_only { ", read-only" } else { "" };

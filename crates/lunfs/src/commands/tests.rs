@@ -79,9 +79,14 @@ fn every_time_takes_the_same_spellings() {
             assert_eq!(read(argument, text), None, "{name} {text}");
         }
         let (value_name, ambiguous) = match &**name {
-            "snapshot prune keep_within" | "archive idle" | "scrub older_than" => {
-                ("AGE", [None, None])
-            }
+            "snapshot prune keep_within"
+            | "archive idle"
+            | "scrub older_than"
+            | "scrub monitor"
+            | "receive monitor"
+            | "replicate monitor"
+            | "replicate older_than"
+            | "expect add within" => ("AGE", [None, None]),
             "backup create monitor" => ("TIME", [Some(120_000), Some(120 * 3_600_000)]),
             _ => ("TIME", [Some(120_000); 2]),
         };
@@ -115,7 +120,8 @@ fn every_size_and_rate_takes_the_same_spellings() {
 /// A time or a size that is declared as an integer would escape the tests above.
 #[test]
 fn plain_numbers_are_neither_times_nor_sizes() {
-    let counts = "attempts keep_last logical_block mode number priority queues slot slots vmid";
+    let counts = "attempts keep keep_last keep_local logical_block mode \
+                  number priority queues slot slots vmid";
     for (name, argument) in arguments().iter().filter(|(_, argument)| !is_named(argument, "RATE")) {
         let kinds = [is::<u16>, is::<u32>, is::<u64>, is::<usize>, is::<i32>, is::<i64>, is::<f64>];
         let is_number = kinds.iter().any(|is| is(argument));

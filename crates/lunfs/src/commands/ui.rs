@@ -10,14 +10,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use lunfs_api::backup::Monitored;
 use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
-use lunfs_client::backups;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor::{self, Failure, Target};
 use lunfs_pool::resolve;
@@ -43,8 +40,6 @@ const FILES: [(&str, &str, &str); 7] = [
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const TOKEN_MIN: usize = 16;
-/// How long a daemon may take to answer: the default of `lunfs status`.
-const PROBLEMS_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -95,8 +90,6 @@ struct Chosen<'t> {
     /// Its key.
     mount: String,
     source: Option<&'t str>,
-    /// The monitored backups of its disks, and those that have no mount.
-    backups: Vec<Monitored>,
     /// The members of its pool.
     pool: Vec<Watched>,
     #[serde(flatten)]
@@ -167,18 +160,20 @@ fn respond(request: &Request<'_>, token: &str, dirs: &[PathBuf]) -> Response {
     if let Some((_, content_type, text)) = FILES.iter().find(|(path, ..)| *path == request.path) {
         return Response::ok(content_type, *text);
     }
-    let answer: fn(&Request<'_>, &[Target]) -> Result<Value> = match request.path {
-        "/state" => |request, targets| Ok(state(request, targets)),
-        "/problems" => problems,
-        _ => return Response::error("404 Not Found", "the page is at /"),
-    };
+    if !["/state", "/problems"].contains(&request.path) {
+        return Response::error("404 Not Found", "the page is at /");
+    }
     let given = request.header("Authorization").strip_prefix("Bearer ").unwrap_or_default();
     if !is_same_secret(given, token) {
         return Response::error("403 Forbidden", "this needs the token of `lunfs ui`");
     }
-    match monitor::targets(&resolve::watched_points(dirs))
-        .and_then(|targets| answer(request, &targets))
-    {
+    let points = resolve::watched_points(dirs);
+    let answer = match request.path {
+        "/state" => monitor::targets(&points).map(|targets| state(request, &targets)),
+        // This reads the volumes, so the page asks rarely.
+        _ => Ok(problems(&status::diagnose(&points, status::TIMEOUT))),
+    };
+    match answer {
         Ok(mut value) => {
             make_printable(&mut value);
             Response::ok("application/json", value.to_string())
@@ -200,7 +195,6 @@ fn state(request: &Request<'_>, targets: &[Target]) -> Value {
     let chosen = chosen(request, targets).map(|target| Chosen {
         mount: key(target),
         source: target.mount.as_ref().map(|mount| &*mount.source),
-        backups: backups_of(&encode(&target.point)),
         pool: watched::beside(&encode(&target.point)),
         answer: match target.status(Some(cursor(request))) {
             Ok(status) => Answer::Status(Box::new(status)),
@@ -210,10 +204,9 @@ fn state(request: &Request<'_>, targets: &[Target]) -> Value {
     out::to_value(State { mounts: mounts.collect(), chosen })
 }
 
-/// What `lunfs status` says about the chosen mount. This reads the volume, so the page asks rarely.
-fn problems(request: &Request<'_>, targets: &[Target]) -> Result<Value> {
-    let target = chosen(request, targets).context("no lunfs volume is mounted")?;
-    status::problems_of(&target.point, PROBLEMS_TIMEOUT).map(out::to_value)
+/// The answer to `/problems`: what `lunfs status --json` prints.
+pub fn problems(diagnosis: &lunfs_health::Diagnosis) -> Value {
+    out::to_value(status::output(diagnosis))
 }
 
 fn key(target: &Target) -> String {
@@ -222,11 +215,6 @@ fn key(target: &Target) -> String {
 
 fn chosen<'t>(request: &Request<'_>, targets: &'t [Target]) -> Option<&'t Target> {
     targets.iter().find(|target| key(target) == request.parameter("mount")).or(targets.first())
-}
-
-fn backups_of(point: &str) -> Vec<Monitored> {
-    let (all, lacks_mount) = (backups::monitored().into_iter(), backups::lacks_mount());
-    all.filter(|backup| backup.mountpoint == point || lacks_mount(&backup.mountpoint)).collect()
 }
 
 fn cursor(request: &Request<'_>) -> Cursor {

@@ -16,4 +16,4 @@ mod rounds;
 mod scrubs;
 mod servers;
 mod settings;
-mod site;
+pub mod site;

@@ -85,6 +85,7 @@ fn query_as_member(fixture: &Fixture) {
     set_acl(&host.point.join("granted"), 5, 0);
     set_acl(&host.point.join("barred"), 0, 5);
     run_ok(fixture, &words("snapshot create a/open/open.raw@monday"));
+    run_ok(fixture, &words("disk provision a/open/open.raw thin"));
 
     queries_work_and_hide_the_identity(fixture);
     names_follow_the_permissions();
@@ -108,7 +109,7 @@ fn query_as_member(fixture: &Fixture) {
 fn jobs_hide_names_like_exports(host: &Host) {
     let jobs = member_json("job list")["jobs"].as_array().unwrap().clone();
     let is_visible: Vec<bool> = jobs.iter().map(|job| job.to_string().contains(".raw")).collect();
-    assert_eq!(is_visible, [true, true, false, false, true, false]);
+    assert_eq!(is_visible, [true, true, false, false, true, false, true]);
     for job in &jobs {
         let id = job["id"].as_str().unwrap();
         assert_eq!(&member_json(&format!("job wait {id}")), job);
@@ -194,4 +195,25 @@ fn idle_members_do_not_keep_others_out(fixture: &Fixture, host: &Host) {
     });
     run_ok(fixture, &["info", "a"]);
     assert!(as_member("info a").status.success());
+}
+
+/// Under root's umask, the group took "permission denied" for "no backups", and saw no failure.
+#[test_needs(fuse)]
+fn a_member_sees_what_root_sees_without_file_names_or_is_told_that_it_cannot() {
+    with_group(|fixture| {
+        let _a = fixture.mount("a");
+        crate::lines::ok(
+            fixture,
+            "umask 027; lunfs disk create a/secret --size 1M --provision thick
+            lunfs snapshot create a/secret@s; ! lunfs backup create --domain web --monitor 1h",
+        );
+        let status = member_json("status").to_string();
+        assert!(
+            ["backup_failed", "disk_short"].iter().all(|code| status.contains(code)),
+            "{status}"
+        );
+        assert!(!status.contains("secret"), "{status}");
+        chmod("/var/lib/lunfs", 0o750);
+        assert!(member_json("status").to_string().contains("state_unreadable"));
+    });
 }

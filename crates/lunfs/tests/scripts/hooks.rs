@@ -125,3 +125,18 @@ fn a_hook_that_others_can_replace_on_its_path_is_ignored() {
         assert!(is_ignored());
     });
 }
+
+#[test_needs(fuse)]
+fn a_problem_of_status_reaches_a_hook_when_it_begins_and_when_it_ends() {
+    with_group(|fixture| {
+        install("all", 0o755, "[ $1 != problem ] || echo $* $LUNFS_MOUNTPOINT >> told");
+        let _a = fixture.mount("a");
+        crate::lines::ok(
+            fixture,
+            "lunfs hooks check; lunfs expect add scrub a --within 1ms; lunfs hooks check
+            lunfs hooks check; lunfs expect remove scrub a; lunfs hooks check; lunfs hooks check",
+        );
+        let told = |state| format!("problem {state} scrub_overdue {DIR}/a");
+        assert_eq!(calls("told"), ["warning", "gone"].map(told));
+    });
+}

@@ -208,6 +208,7 @@ fn the_schema_matches_the_output_of_every_command() {
 
 fn run_all_commands(all: &mut Comparison<'_>) {
     let fixture = all.fixture;
+    all.run_with_code("status", 3);
     all.run(&[
         "schema",
         "format --force --slots 64 --label ds1 volume.img",
@@ -304,7 +305,7 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
 fn run_monitoring_commands(all: &mut Comparison<'_>) {
     all.run(&["metrics"]);
     hooks::install("hook", 0o755, "");
-    all.run(&["hooks", "hooks list", "hooks run", "hooks test"]);
+    all.run(&["hooks", "hooks list", "hooks run", "hooks check", "hooks test"]);
     for line in ["metrics --listen 0", "ui --listen 0"] {
         let server = Server::start(all.fixture.command(&words(line)));
         all.compare_fields(&all.command(line), "", &server.printed);
@@ -363,7 +364,13 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
          >/etc/lunfs/backup.env
          lunfs disk create a/b --size 4M; dd if=/dev/urandom bs=1M count=4 1<>a/b",
     );
-    all.run(&["backup init", "backup create a/b"]);
+    all.run(&["backup init", "backup create a/b --monitor 1d", "status", "expect list"]);
+    all.run(&["expect add backup a/b --within 2d", "expect remove backup a/b"]);
+    all.run(&[&format!("replicate a/b --to {}/far", shell("mkdir a/far; realpath a"))]);
+    shell(
+        "lunfs expect remove replication a/b; lunfs disk delete a/far/b; rmdir a/far
+         lunfs snapshot prune a/b --prefix lunfs-replica- --keep-last 0",
+    );
     all.run_job("scrub --no-wait a");
     let map = lunfs_harness::json(fixture, &["disk", "map", "a/b"]);
     overwrite_block(fixture, map["map"][0]["offset"].as_u64().unwrap() / 4096);

@@ -159,8 +159,9 @@ fn the_page_gets_replicas_backups_and_the_problems_of_status() {
         let server = Server::start(fixture.command(&words("ui a --listen 0")));
         let status = status_when(&server, |it| file(it, "r")["role"] == "replica");
         assert_eq!(file(&status, "i")["source_state"], "filling");
-        assert_eq!(get(&server, "/state")["backups"][0]["age_max_ms"], 5_400_000);
-        let problems = get(&server, "/problems").to_string();
+        let problems = get(&server, "/problems");
+        assert_eq!(problems["mounts"][0]["expected"][0]["age_max_ms"], 5_400_000);
+        let problems = problems.to_string();
         assert!(
             ["backup_failed", "export_socket_lost"].iter().all(|it| problems.contains(it)),
             "{problems}"

@@ -1,31 +1,11 @@
-//! The outcome of a machine's monitored backups, and what is wrong in its repositories.
-//! `lunfs backup` writes them to local files, which `status` and the metrics read.
-
-use serde::{Deserialize, Serialize};
+//! What is wrong in a machine's repositories. `lunfs backup` writes it to a local file, which the
+//! diagnosis reads.
 
 use crate::names::names;
 use crate::record;
 
 /// The file with a list of [`Finding`].
 pub const FINDINGS: &str = "/var/lib/lunfs/backup-findings.json";
-/// The file, with a list of [`Monitored`].
-pub const FILE: &str = "/var/lib/lunfs/backups.json";
-
-/// A backup that is expected regularly.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Monitored {
-    /// Its name.
-    pub name: String,
-    /// The mount of its first disk; empty if that is unknown.
-    pub mountpoint: String,
-    /// When the last good one began, since 1970; 0 if there is none.
-    pub last_good_ms: u64,
-    /// The age above which it is overdue.
-    pub age_max_ms: u64,
-    /// Why the last attempt has failed.
-    pub error: Option<String>,
-}
 
 names! {
     /// The kinds of findings, which are codes of `status`.

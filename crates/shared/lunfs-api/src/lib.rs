@@ -16,7 +16,8 @@
 //! | `response` | the two lines of a connection, and the kinds of errors |
 //! | [`event`] | the events that start hooks, and lines of the log |
 //! | [`ha`] | leases for the guard, and the state of HA |
-//! | [`backup`] | the outcome of backups, for monitoring |
+//! | [`backup`] | what is wrong in repositories |
+//! | [`watchlist`] | what is expected of a volume, and what has failed there |
 //! | [`scrub`] | what scrubs have found |
 //! | [`transfer`] | the roles of disks, and the jobs of the data mover |
 //! | [`source`] | where the data of an instant or archived disk is, and how a daemon reads it |
@@ -37,6 +38,7 @@ pub mod scrub;
 pub mod source;
 pub mod transfer;
 pub mod watch;
+pub mod watchlist;
 
 pub use request::{Call, Request};
 pub use response::{Dialect, ErrorKind, Failure, Response};

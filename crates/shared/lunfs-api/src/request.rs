@@ -12,7 +12,7 @@ pub use self::call::Call;
 use self::macros::{arguments, requests};
 pub use self::values::*;
 use crate::watch::{Cursor, Status};
-use crate::{ha, reply, scrub, source, transfer};
+use crate::{ha, reply, scrub, source, transfer, watchlist};
 
 requests! {
     /// Configuration and state of the mount.
@@ -561,6 +561,16 @@ requests! {
         /// The result.
         summary: scrub::Summary,
     } -> reply::Done,
+    /// Read the watchlist.
+    Watchlist {
+        /// Examine its disks, too.
+        with_disks: bool,
+    } -> watchlist::Watchlist,
+    /// Change the watchlist, for all hosts.
+    ChangeWatchlist {
+        /// The changes, in order.
+        changes: Vec<watchlist::Change>,
+    } -> watchlist::Watchlist,
     /// End the warning about the losses of a repair.
     AcceptRepair -> reply::Done,
     /// The snapshots with which a snapshot shares data.

@@ -221,3 +221,14 @@ pub struct Load {
     /// The sum of their times.
     pub time_us: u64,
 }
+
+impl Version {
+    /// When it was created, in milliseconds since 1970.
+    pub fn created_ms(&self) -> u64 {
+        let (seconds, nanos) = self.created;
+        u64::try_from(seconds)
+            .unwrap_or(0)
+            .saturating_mul(1000)
+            .saturating_add((nanos / 1_000_000).into())
+    }
+}

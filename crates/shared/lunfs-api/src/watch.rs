@@ -370,6 +370,8 @@ pub struct Snapshot {
     pub created_ms: i64,
     /// The bytes of its top layer.
     pub allocated: u64,
+    /// Whether a scrub has found damage in it.
+    pub is_damaged: bool,
 }
 
 /// The source of a clone.

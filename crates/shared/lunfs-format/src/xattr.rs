@@ -35,10 +35,16 @@ pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 pub const SCRUB_XATTR: &[u8] = b"trusted.lunfs-scrub";
 /// On the root directory, followed by a name: `lunfs fence` keeps that host from rejoining.
 pub const FENCED_XATTR: &[u8] = b"trusted.lunfs-fenced.";
+/// On the directory of the watchlist, followed by a random name: one of its entries.
+pub const WATCHLIST_XATTR: &[u8] = b"trusted.lunfs-watchlist.";
 /// The serial that guests see.
 pub const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
 /// A random ID that a disk shares with its copies and replicas.
 pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
+/// On a replica of `lunfs replicate`: the path of its original at the other site.
+pub const ORIGINAL_XATTR: &[u8] = b"trusted.lunfs-original";
+/// On a replica that is one of several of a VM: the last snapshot that all of them have received.
+pub const TOGETHER_XATTR: &[u8] = b"trusted.lunfs-together";
 /// The identity of the VM from which a disk was imported.
 pub const IMPORTED_XATTR: &[u8] = b"trusted.lunfs-imported";
 /// On the target of a move: the path of the source, until that is deleted.

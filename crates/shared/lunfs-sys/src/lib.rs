@@ -12,7 +12,7 @@
 //! | [`ofd`] | locks between the processes of one machine |
 //! | [`mount_table`], [`fusectl`] | the kernel's state of mounts |
 //! | [`latency`], [`waits`] | I/O histograms; what this process waits for, once that takes long |
-//! | [`run`] | the sockets and files in `/run` |
+//! | [`run`], [`state`] | the sockets and files in `/run`; the directory in `/var/lib` |
 
 mod child;
 mod clock;
@@ -30,6 +30,7 @@ mod random;
 pub mod replace;
 pub mod run;
 mod signals;
+pub mod state;
 pub mod text;
 pub mod timeout;
 pub mod trusted_path;

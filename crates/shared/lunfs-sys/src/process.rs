@@ -47,3 +47,57 @@ pub fn process_name(pid: u64) -> Option<String> {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
     Some(name.trim_end().to_owned()).filter(|name| !name.is_empty())
 }
+
+/// The state and the start time of a process.
+fn state_and_start(pid: &str) -> Option<(String, String)> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    Some((fields.next()?.into(), fields.nth(18)?.into()))
+}
+
+/// This boot of the machine, and the PID namespace of this process.
+fn boot_and_namespace() -> (String, String) {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+    (boot.trim().into(), namespace.to_string_lossy().into())
+}
+
+/// A name of this process that no other has, on any machine.
+pub fn own_identity() -> String {
+    let (boot, namespace) = boot_and_namespace();
+    let (_, start) = state_and_start("self").unwrap_or_default();
+    format!("{boot} {namespace} {} {start}", std::process::id())
+}
+
+/// Whether the process of this machine with this identity is known to have ended. May block.
+pub fn has_ended(identity: &str) -> bool {
+    let [boot, namespace, pid, start] = Vec::from_iter(identity.split(' '))[..] else {
+        return true;
+    };
+    let (own_boot, own_namespace) = boot_and_namespace();
+    if boot != own_boot || namespace != own_namespace {
+        return boot != own_boot;
+    }
+    // `/proc` may hide the processes of other users.
+    let is_free = || {
+        let pid = pid.parse().ok().and_then(rustix::process::Pid::from_raw);
+        pid.is_none_or(|pid| {
+            rustix::process::test_kill_process(pid) == Err(rustix::io::Errno::SRCH)
+        })
+    };
+    state_and_start(pid).map_or_else(is_free, |(state, found)| state == "Z" || found != start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_has_ended_after_a_reboot_or_if_another_has_its_id() {
+        let own = own_identity();
+        let foreign = own.replace("pid:", "other:");
+        let all = [own.clone(), format!("{own}0"), format!("0{own}"), format!("{foreign}0")];
+        assert_eq!(all.map(|identity| has_ended(&identity)), [false, true, true, false]);
+    }
+}

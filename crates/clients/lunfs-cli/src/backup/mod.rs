@@ -1,9 +1,10 @@
-//! The arguments of `lunfs backup` and `lunfs archive`. The program `lunfs-backup` acts on them;
-//! `lunfs` has them for its help, manual pages, completions and schema. None is a secret.
+//! The arguments of `lunfs backup`, `archive` and `replicate`. The program `lunfs-backup` acts on
+//! them; `lunfs` has them for its help, manual pages, completions and schema. None is a secret.
 
 #![expect(missing_docs, reason = "clap would take that of a flattened field for help")]
 
 pub mod output;
+mod replicate;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use clap::{ArgGroup, Args, Parser, Subcommand};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
+pub use self::replicate::{Destination, Replicate};
 use crate::name::DiskAt;
 use crate::transfer::Rate;
 use crate::waiting::Waiting;
@@ -59,6 +61,9 @@ pub enum Command {
     /// Move idle disks into the repository; the next start of a VM recalls them
     #[command(hide = true)]
     Archive(Archive),
+    /// Keep replicas of disks and VMs up to date at another site, over ssh
+    #[command(hide = true)]
+    Replicate(Replicate),
     /// Read a backup as the source of a disk; started by a daemon
     #[command(hide = true)]
     Supply(Supply),
@@ -87,22 +92,29 @@ pub struct Common {
     pub json: bool,
 }
 
-/// The arguments of `create`.
+/// The disks and VMs of a run.
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(WHAT)))]
-pub struct Create {
-    /// Disks that form one backup, at one instant. Its name is the path of the first. A directory,
-    /// a mount point or /@POOL stands for a backup of each disk below it
+pub struct Selection {
+    /// Disks that belong together, at one instant. Their name is the path of the first. A
+    /// directory, a mount point or /@POOL stands for each disk below it by itself
     pub disks: Vec<PathBuf>,
-    /// Make a backup of each of those disks instead
+    /// Take each of those disks by itself instead
     #[arg(long, requires = "disks")]
     pub each: bool,
-    /// Back up this domain of libvirt, with its definition; may be repeated
+    /// This domain of libvirt, with its definition; may be repeated
     #[arg(long, value_name = "NAME")]
     pub domain: Vec<String>,
-    /// Back up each domain that runs on this machine
+    /// Each domain that runs on this machine
     #[arg(long)]
     pub running_domains: bool,
+}
+
+/// The arguments of `create`.
+#[derive(Args)]
+pub struct Create {
+    #[command(flatten)]
+    pub selection: Selection,
     /// Read all data, not only the changes
     #[arg(long)]
     pub full: bool,
@@ -110,7 +122,7 @@ pub struct Create {
     pub rate: Rate,
     #[command(flatten)]
     pub waiting: Waiting,
-    /// From now on, `lunfs status` and the metrics expect exactly these backups, at most this old,
+    /// From now on, `lunfs status` on any host warns if one of these backups fails, or is older,
     /// as in 36h. A number without a unit counts hours
     #[arg(long, value_name = "TIME", value_parser = time::or_hours)]
     pub monitor: Option<Duration>,

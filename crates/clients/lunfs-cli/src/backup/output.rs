@@ -1,4 +1,4 @@
-//! What the commands of `lunfs backup` and `lunfs archive` print with `--json`.
+//! What the commands of `lunfs backup`, `archive` and `replicate` print with `--json`.
 
 use lunfs_api::backup::Finding;
 use lunfs_api::record;
@@ -34,6 +34,25 @@ record! {
         pub frozen: bool,
         /// The previous backup differed where no change was known, so all data was read.
         pub mismatch: bool,
+    }
+
+    /// The output of `replicate`.
+    pub struct Replicated {
+        /// Each VM, and each disk or group of disks.
+        pub subjects: Vec<ReplicatedSubject>,
+    }
+
+    /// The result of one replication.
+    pub struct ReplicatedSubject {
+        /// The domain, or the path of the first disk.
+        pub name: String,
+        /// The snapshot that all its replicas have received; null if it has failed or was skipped.
+        pub snapshot: Option<String>,
+        /// Why it has failed, or null.
+        pub error: Option<String>,
+        /// The data that was sent.
+        #[unit(bytes)]
+        pub transferred: u64,
     }
 
     /// The output of `mend`.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::reply::{DeletedDisk, Snapshot};
-use lunfs_api::transfer::History;
+use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, ensure_guarded};
 use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
@@ -20,7 +20,7 @@ use lunfs_sys::HostError;
 use rustix::io::Errno;
 
 use crate::backing::{self, Change};
-use crate::resolve;
+use crate::{expected, resolve};
 
 /// How a disk is deleted.
 #[derive(Clone, Copy)]
@@ -59,6 +59,9 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     reader::sweep(disk);
     if deleted.names_left == 0 {
         scrub::forget(&mount, &history);
+    }
+    if history.role.as_ref().is_some_and(|role| role.kind == RoleKind::Replica) {
+        expected::forget_replica(disk);
     }
     // Its source may be gone, or out of reach.
     drop(copy::forget(&history));

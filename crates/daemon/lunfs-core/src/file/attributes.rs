@@ -5,6 +5,7 @@
 
 mod acls;
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -38,6 +39,9 @@ pub(super) const VALUE_MAX: usize = 64 * 1024;
 const NAME_MAX: usize = 255;
 /// Lowest key of an extended attribute. Keys of byte-range locks sort before it.
 const NAMES_FROM: &[u8] = &[1];
+
+/// Values of extended attributes, by the part of their names after a common prefix.
+pub type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A change to the xattr tree: a key and its new value, or `None` to remove it.
 pub(crate) type Edit = (Vec<u8>, Option<Vec<u8>>);
@@ -505,6 +509,26 @@ pub(crate) async fn read_chunks(
     let prefix = &first[..first.len() - 1];
     found.retain(|(key, _)| key.len() == first.len() && key.starts_with(prefix));
     Ok(found)
+}
+
+/// The attributes whose names begin with `prefix`.
+pub(crate) async fn read_prefixed(
+    store: &impl NodeStore,
+    xattrs: &Tree,
+    prefix: &[u8],
+) -> Result<Attributes> {
+    let (mut all, mut after) = (Attributes::new(), prefix.to_vec());
+    loop {
+        let found = tree::scan(store, xattrs, Bound::Excluded(&after), 256).await?;
+        let Some((last, _)) = found.last().filter(|(last, _)| last[..] > after[..]) else {
+            return Ok(all);
+        };
+        after = last.to_vec();
+        for (key, chunk) in &found {
+            let Some([name @ .., 0, _]) = key.strip_prefix(prefix) else { return Ok(all) };
+            all.entry(name.to_vec()).or_default().extend(chunk.iter());
+        }
+    }
 }
 
 pub(crate) async fn read_value(

@@ -17,6 +17,7 @@
 //! | `backlog` | when deleted files are freed |
 //! | `freeing` | the space that is yet to be freed, and the progress of that |
 //! | `damage` | the damage list; deleted files that cannot be freed |
+//! | `watchlist` | the entries that monitoring keeps on the volume |
 //! | `by_handle` | lookup by persistent file handle |
 //!
 //! Invariants (each file has the details):
@@ -38,6 +39,7 @@ mod orphans;
 pub(crate) mod privileges;
 pub(crate) mod state;
 pub(crate) mod vms;
+mod watchlist;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

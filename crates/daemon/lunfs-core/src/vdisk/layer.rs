@@ -26,8 +26,8 @@ impl Disks {
         let depth = below.map_or(0, |(_, inode)| inode.layer.depth.saturating_add(1));
         if depth > LAYERS_MAX {
             let why = format!(
-                "the disk has {LAYERS_MAX} layers below it already; nothing was changed, copy it \
-                 to a new disk"
+                "the disk builds on {LAYERS_MAX} snapshots and clones already; nothing was \
+                 changed: delete some, as with `lunfs snapshot prune`, and await their merge"
             );
             return Err(Error::new(Kind::TooManyLinks, why));
         }

@@ -58,6 +58,7 @@ impl Server {
         let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
         self.publish(disk).await;
+        self.watch_disk(disk, source).await;
         self.exports.serials.assign_new(created.id).await;
         self.sync_and_describe(path, created).await
     }
@@ -106,6 +107,7 @@ impl Server {
     /// Like `sync_disk`, and describes the disk as far as it is still possible.
     pub(super) async fn sync_and_describe(&self, path: &str, disk: Attr) -> Outcome<Disk> {
         self.sync_disk(disk.id).await?;
+        self.watch_disk(disk.id, path).await;
         let known = Disk {
             path: path.into(),
             size: disk.size,
@@ -226,7 +228,12 @@ impl Server {
             disks.push((disk, name.as_bytes()));
         }
         let first = all.first().map_or("", |first| &first.path);
-        self.volume.disks.snapshot_all(&disks).await.map_err(|e| self.with_context(first, e))?;
+        let taken = self.volume.disks.snapshot_all(&disks).await;
+        // Also after a refusal: an older version may have made the chain that has caused it.
+        for (SnapshotName { path, .. }, (disk, _)) in all.iter().zip(&disks) {
+            self.watch_disk(*disk, path).await;
+        }
+        taken.map_err(|e| self.with_context(first, e))?;
         let mut created = Vec::new();
         for (SnapshotName { path, name }, (disk, _)) in all.iter().zip(disks) {
             self.publish(disk).await;

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use lunfs_api::reply::{DiskBatch, Export, Job};
 use lunfs_api::watch::{Cursor, Status};
+use lunfs_api::watchlist::Watchlist;
 use lunfs_api::{ErrorKind, Failure, Request, Response, request};
 use lunfs_core::{AclKind, Attr, Kind, Result, SurveyedDirectory};
 use lunfs_sys::run::{GROUP, group_socket};
@@ -171,6 +172,13 @@ fn without_secrets(response: Response, secrets: &[String]) -> Response {
     }
 }
 
+/// Hides the disks of jobs and chains. The names of expectations are public.
+fn without_files(mut list: Watchlist) -> Watchlist {
+    list.failed.iter_mut().for_each(|job| (job.path, job.result) = (None, None));
+    list.disks.iter_mut().for_each(|disk| disk.path = None);
+    list
+}
+
 fn directory_of(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }
@@ -193,6 +201,9 @@ impl Server {
                 Response::ok::<request::Jobs>(&self.jobs_for(caller, self.jobs.list()).await)
             }
             Request::Job { id } => respond::<request::Job>(self.job_for(caller, &id).await),
+            Request::Watchlist { with_disks } => {
+                respond::<request::Watchlist>(self.watchlist(with_disks).await.map(without_files))
+            }
             nameless => self.dispatch(nameless, Owner { uid: caller.uid, gid: caller.gid }).await.0,
         }
     }

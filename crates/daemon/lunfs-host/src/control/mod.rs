@@ -28,6 +28,7 @@ mod server;
 mod supplier;
 mod timestamp;
 mod volume;
+mod watchlist;
 mod workloads;
 mod writers;
 

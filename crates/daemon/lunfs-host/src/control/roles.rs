@@ -60,6 +60,7 @@ impl Server {
         self.exports.forget_suspended(disk);
         self.exports.unpark(disk);
         self.publish(disk).await;
+        self.watch_disk(disk, path).await;
         Ok(Done)
     }
 

@@ -23,6 +23,7 @@ use tokio::task;
 use super::error::{Outcome, respond};
 use super::jobs::{DiskNames, Fills, Jobs, NewDisk, Transfers};
 use super::offload::Doubts;
+use super::watchlist::Pending;
 use super::{Reports, group, keepalive};
 use crate::array::{Array, Firmware};
 use crate::config::MountConfig;
@@ -87,6 +88,7 @@ pub(super) struct Server {
     pub(super) transfers: Transfers,
     pub(super) doubts: Doubts,
     pub(super) fills: Rc<Fills>,
+    pub(super) pending: Rc<Pending>,
 }
 
 impl Control {
@@ -108,8 +110,9 @@ impl Control {
         let mount = mount.clone();
         let watch = Watch::start(&volume, &config);
         let identity = volume.superblock().identity.to_string();
-        let jobs =
-            Jobs::new(SavedJobs::new(Path::new(run::jobs::DIRECTORY), &identity, &mount.point));
+        let saved = SavedJobs::new(Path::new(run::jobs::DIRECTORY), &identity, &mount.point);
+        let pending = Rc::new(Pending::default());
+        let jobs = Jobs::new(saved, Rc::clone(&pending));
         let server = Rc::new_cyclic(|weak| Server {
             weak: weak.clone(),
             fills: Fills::new(weak, &mount.point),
@@ -125,10 +128,12 @@ impl Control {
             disk_names: DiskNames::default(),
             transfers: Transfers::default(),
             doubts: Doubts::default(),
+            pending,
         });
         server.follow_merges();
         server.follow_freeing();
         server.serve_sources();
+        server.keep_watchlist();
         let group = group::start(&server);
         let reports = Rc::clone(&server.reports);
         let accepting = task::spawn_local(accept(listener, server));
@@ -495,6 +500,12 @@ impl Server {
             }
             Request::RecordScrub { summary } => {
                 respond::<request::RecordScrub>(self.record_scrub(&summary).await)
+            }
+            Request::Watchlist { with_disks } => {
+                respond::<request::Watchlist>(self.watchlist(with_disks).await)
+            }
+            Request::ChangeWatchlist { changes } => {
+                respond::<request::ChangeWatchlist>(self.change_watchlist(&changes).await)
             }
             Request::AcceptRepair => respond::<request::AcceptRepair>(self.accept_repair().await),
             Request::Mend { path, snapshot, id, offset, data } => {

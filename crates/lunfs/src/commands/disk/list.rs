@@ -60,7 +60,9 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     }
     if let Some(state) = &reply.source_state {
         let meaning = match state {
-            SourceState::Filling => "its data is arriving; `lunfs disk fill` waits for that",
+            SourceState::Filling => {
+                "not all its data is here yet; `lunfs disk fill` fetches the rest now"
+            }
             SourceState::Archived => "the next start of a VM recalls it, as does `lunfs disk fill`",
             _ => "it shows a backup; `lunfs disk delete` ends that",
         };

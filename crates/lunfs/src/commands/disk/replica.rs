@@ -7,8 +7,9 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
+use lunfs_client::disk::Disk;
 use lunfs_mover::{receive, traits};
-use lunfs_pool::resolve;
+use lunfs_pool::{expected, resolve};
 use lunfs_terminal::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
@@ -17,6 +18,9 @@ pub struct Promote {
     /// Replica, and the snapshot that it is to start from [default: the one received last]
     #[arg(value_name = "DISK[@NAME]")]
     disk: DiskAt,
+    /// The other replicas of its VM. All start from the newest snapshot that each of them has
+    #[arg(value_name = "DISK", conflicts_with = "json")]
+    others: Vec<PathBuf>,
     /// Use either disk of an unfinished move whose other disk is lost, which may lack later
     /// writes; a replica without snapshots, which may hold half of an interrupted stream; or a
     /// damaged one
@@ -47,17 +51,45 @@ record! {
     }
 }
 
-/// Makes a replica an ordinary disk.
+/// Makes replicas ordinary disks.
 pub fn promote(
-    Promote { disk: DiskAt { disk, snapshot }, force, json }: &Promote,
+    Promote { disk: DiskAt { disk, snapshot }, others, force, json }: &Promote,
 ) -> Result<ExitCode> {
-    let disk = resolve::disk(disk)?;
-    let snapshot =
-        receive::promote(&disk, snapshot.as_deref(), *force)?.map(|version| version.name);
-    if let Some(warning) = traits::allocate(&disk, false) {
+    let disks = [disk].into_iter().chain(others).map(|path| resolve::disk(path));
+    let disks = disks.collect::<Result<Vec<_>>>()?;
+    let snapshot = match others.is_empty() {
+        true => snapshot.clone(),
+        false => Some(receive::common_snapshot(&disks, snapshot.as_deref())?),
+    };
+    for (index, disk) in disks.iter().enumerate() {
+        if let Some(last) = receive::latest(disk)
+            .ok()
+            .filter(|last| !others.is_empty() && Some(&last.name) != snapshot.as_ref())
+        {
+            errln!("{} leaves out its last snapshot {}, which stays", disk.shown(), last.name);
+        }
+        let promoted = promote_one(disk, snapshot.as_deref(), *force, *json);
+        if let Some(name) = snapshot.as_ref().filter(|_| promoted.is_err() && index > 0) {
+            errln!("the VM is promoted only in part, and must not start yet. Later, run:");
+            disks[index..]
+                .iter()
+                .for_each(|left| errln!("lunfs disk promote {}@{name}", left.shown()));
+        }
+        promoted?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> Result<()> {
+    let snapshot = receive::promote(disk, snapshot, force)?.map(|version| version.name);
+    expected::forget_replica(disk);
+    if snapshot.as_deref().is_some_and(receive::is_of_demotion) {
+        errln!("{} is as it was at its demotion, without any writes of another site", disk.shown());
+    }
+    if let Some(warning) = traits::allocate(disk, false) {
         errln!("{warning}");
     }
-    if *force && disk.source()?.is_some() {
+    if force && disk.source()?.is_some() {
         errln!("deleting the other disk may release its source: run `lunfs disk fill` first");
     }
     match (json, disk.shown(), snapshot) {
@@ -65,7 +97,7 @@ pub fn promote(
         (false, path, Some(name)) => outln!("{path} is writable, with the contents of {name}"),
         (false, path, None) => outln!("{path} is writable"),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Makes a disk a replica.

@@ -14,6 +14,7 @@ pub enum Kind {
 }
 
 /// A metric with its samples of all mounts.
+#[derive(Clone)]
 pub struct Family {
     /// Its name, without the suffixes of its samples.
     pub name: &'static str,

@@ -1,10 +1,10 @@
 //! All metrics of a machine. Their names and labels are a released interface, which the alert rules
 //! and the dashboard in packaging/monitoring use.
 
-use lunfs_api::backup::{Code, Monitored};
+use lunfs_api::backup::Code;
 use lunfs_api::watch::Status;
-use lunfs_client::backups;
 use lunfs_client::monitor::{Failure, STATES, Target};
+use lunfs_client::watchlist;
 use lunfs_pool::watched::{self, Watched};
 use lunfs_rules::rejoin::STABLE;
 use lunfs_sys::now_ms;
@@ -28,40 +28,17 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         gauge("lunfs_up", "1 if the daemon of the mount answers.", up.collect()),
         gauge("lunfs_mount_state", "1 for the state that the mount is in.", states.collect()),
     ];
-    let backups = backups::monitored();
-    let findings = backups::findings();
+    // The diagnosis reports a list that cannot be read.
+    let findings = watchlist::findings().unwrap_or_default();
     let of_code = |code: &&str| {
         let count = findings.iter().filter(|finding| finding.code.as_str() == *code).count();
         (count > 0).then(|| Sample::count(count as u64).with("code", code))
     };
-    let each = |value: fn(&Monitored) -> u64| {
-        backups
-            .iter()
-            .map(|backup| Sample::count(value(backup)).with("backup", &backup.name))
-            .collect()
-    };
-    families.extend([
-        gauge(
-            "lunfs_backup_last_good_time_seconds",
-            "When the last good backup began; 0 if none has.",
-            each(|backup| backup.last_good_ms / 1000),
-        ),
-        gauge(
-            "lunfs_backup_age_limit_seconds",
-            "The age above which it is overdue.",
-            each(|backup| backup.age_max_ms / 1000),
-        ),
-        gauge(
-            "lunfs_backup_failed",
-            "1 if its last attempt has failed.",
-            each(|backup| backup.error.is_some().into()),
-        ),
-        gauge(
-            "lunfs_backup_findings",
-            "Problems of archived disks, pins and repositories.",
-            Code::NAMES.iter().filter_map(of_code).collect(),
-        ),
-    ]);
+    families.push(gauge(
+        "lunfs_backup_findings",
+        "Problems of archived disks, pins and repositories.",
+        Code::NAMES.iter().filter_map(of_code).collect(),
+    ));
     families.extend(of_pools());
     families.push(of_rejoins(targets));
     families.extend(DEFINITIONS.iter().map(|&(name, kind, help, of)| {

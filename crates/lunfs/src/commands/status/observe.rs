@@ -1,4 +1,4 @@
-//! Collects the facts about mounts, in bounded time and without judging them.
+//! Collects the facts about a machine, in bounded time and without judging them.
 //!
 //! A mount is accessed only after its daemon has refused a connection: a process that waits for a
 //! hung daemon may be unkillable.
@@ -11,11 +11,12 @@ use anyhow::{Context as _, Result};
 use lunfs_api::reply::Export;
 use lunfs_api::watch::Status;
 use lunfs_api::{ErrorKind as ApiError, request};
-use lunfs_client::{backups, control, force, fstab};
-use lunfs_health::{Backups, Facts, LunPath, Observation};
+use lunfs_client::watchlist::{self, Store};
+use lunfs_client::{control, force, fstab};
+use lunfs_health::{Facts, Local, LunPath, Machine, Observation};
 use lunfs_host::array::Sysfs;
 use lunfs_host::daemon::seal;
-use lunfs_pool::{resolve, watched};
+use lunfs_pool::watched;
 use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
@@ -27,36 +28,49 @@ use crate::commands::export::configured;
 /// How long a file export may be mounted without being listed.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
 
-/// Observes the mounts of `dir`, or all that exist or should. Mounts are asked concurrently, so
+/// Observes the mounts of `paths`, or all that exist or should. Mounts are asked concurrently, so
 /// that their timeouts do not add up.
-pub fn all(dir: Option<&Path>, timeout: Duration) -> Result<Vec<(PathBuf, Observation)>> {
+pub fn machine(paths: &[PathBuf], timeout: Duration) -> Result<Machine> {
+    let all = control::lunfs_mounts()?;
     let (mut mounts, mut missing) = (Vec::new(), Vec::new());
-    if dir.is_none() {
-        (mounts, missing) = (control::lunfs_mounts()?, missing_at_boot()?);
+    if paths.is_empty() {
+        (mounts, missing) = (all.clone(), missing_at_boot()?);
     }
-    for dir in dir.map(resolve::points).transpose()?.unwrap_or_default() {
-        match mounts_of(&dir)? {
-            none if none.is_empty() => missing.push(std::path::absolute(dir)?),
+    for path in paths {
+        match mounts_of(path)? {
+            none if none.is_empty() => missing.push(std::path::absolute(path)?),
             found => mounts.extend(found),
         }
     }
-    let deadline = Instant::now() + timeout;
-    let mut observed: Vec<(PathBuf, Observation)> = std::thread::scope(|scope| {
-        let start = |mount| scope.spawn(move || observe(mount, deadline));
-        let threads: Vec<_> = mounts.iter().map(start).collect();
-        let results = threads.into_iter().map(|thread| thread.join().expect("it does not panic"));
-        mounts.iter().map(|mount| mount.point.clone()).zip(results).collect()
+    let members =
+        Vec::from_iter(mounts.iter().flat_map(|mount| watched::beside(&encode(&mount.point))));
+    let others = all.iter().filter(|other| {
+        members.iter().any(|member| member.point == encode(&other.point))
+            && mounts.iter().all(|mount| mount.point != other.point)
     });
-    for (point, observation) in &mut observed {
+    let mut observed = observe_all(&Vec::from_iter(mounts.iter().chain(others)), timeout);
+    let other_members = observed.split_off(mounts.len());
+    for (mount, (_, observation)) in mounts.iter().zip(&mut observed) {
         if let Observation::Answered(facts) = observation {
-            add_local_facts(point, facts);
+            add_local_facts(&mount.point, facts);
         }
     }
     observed.extend(missing.into_iter().map(|point| match seal::is_sealed(&point) {
-        true => (point, Observation::Sealed),
-        false => (point, Observation::NotMounted),
+        true => (encode(point), Observation::Sealed),
+        false => (encode(point), Observation::NotMounted),
     }));
-    Ok(observed)
+    Ok(Machine { mounts: observed, other_members, local: local(&all), now_ms: now_ms() })
+}
+
+fn observe_all(mounts: &[&Mount], timeout: Duration) -> Vec<(String, Observation)> {
+    let deadline = Instant::now() + timeout;
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(
+            mounts.iter().map(|mount| scope.spawn(move || observe(mount, deadline))),
+        );
+        let results = threads.into_iter().map(|thread| thread.join().expect("it does not panic"));
+        mounts.iter().map(|mount| encode(&mount.point)).zip(results).collect()
+    })
 }
 
 /// The mount that contains a path, or the mounts of a source.
@@ -69,13 +83,23 @@ fn mounts_of(path: &Path) -> Result<Vec<Mount>> {
     }
 }
 
-/// Reads the state of this machine's backups.
-pub fn backups() -> Backups {
-    Backups { findings: backups::findings(), monitored: backups::monitored(), now_ms: now_ms() }
+/// Reads the files of this machine.
+fn local(mounts: &[Mount]) -> Local {
+    let mut unreadable = Vec::new();
+    let expected = checked(&mut unreadable, "the backups", Store::Machine.read()).expected;
+    let findings = checked(&mut unreadable, "the repositories", watchlist::findings());
+    checked(&mut unreadable, "the pools", lunfs_pool::check_memory());
+    Local {
+        expected,
+        findings,
+        mounted: mounts.iter().map(|mount| encode(&mount.point)).collect(),
+        run_free: rustix::fs::statvfs("/run/lunfs").ok().map(|run| run.f_bavail * run.f_frsize),
+        unreadable,
+    }
 }
 
 fn observe(mount: &Mount, deadline: Instant) -> Observation {
-    let counters = match control::call_within(mount, request::Counters, time_left(deadline)) {
+    let counters = match control::poll(mount, request::Counters, time_left(deadline)) {
         Ok(counters) => counters,
         Err(e) if e.is_timeout() => return Observation::Hung,
         Err(e) if daemon::is_gone(&e) && force::is_dead(mount) => {
@@ -133,6 +157,17 @@ fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result
         facts.hosts = control::call_within(mount, request::Hosts, time_left(deadline))?;
     }
     facts.exports = control::call_within(mount, request::Exports, time_left(deadline))?;
+    if !facts.is_lease_expired() {
+        let request = request::Watchlist { with_disks: true };
+        facts.watchlist = match control::call_within(mount, request, time_left(deadline)) {
+            Err(e) if e.is_reply(&ApiError::UnknownRequest) => None,
+            list => checked(
+                &mut facts.unchecked,
+                "backups, replicas and jobs",
+                list.map(Some).map_err(Into::into),
+            ),
+        };
+    }
     Ok(())
 }
 

@@ -7,9 +7,10 @@ import * as views from "./views.js";
 const POLL_MS = 400;
 // For a hidden tab, and for an older daemon, which reads all slots for each request.
 const SLOW_POLL_MS = 3000;
-// The checks of `lunfs status` read the volume.
-const DIAGNOSE_MS = 15_000;
-const TIMEOUT_MS = 15_000;
+// The diagnosis reads the volumes. It is repeated sooner if a poll shows a change.
+const [DIAGNOSE_MS, DIAGNOSE_SOON_MS] = [10_000, 1000];
+const TIMEOUT_MS = 25_000;
+const HEALTH = { ok: "All is well", unknown: "Not all is known", warning: "Needs attention", critical: "Needs action" };
 // After a longer pause between two polls, the heartbeats in between are shown as unknown.
 const GAP_SECONDS = 4;
 // The rates of exports are means over at least this time.
@@ -27,6 +28,8 @@ const main = document.querySelector("main");
 const fresh = (mount) => ({ mount, cursor: {}, events: [], samples: [], beats: new Map(), traffic: new Map(), mounts: [] });
 const shown = new Map();
 let model = fresh(sessionStorage.mount ?? "");
+// The diagnosis is that of the machine, and stays when another mount is chosen.
+const diagnosed = { diagnosis: undefined, endedAt: -Infinity, signs: "" };
 let wake = () => {};
 
 // Redraws a part only if its inputs have changed, so that selections and tooltips last.
@@ -39,7 +42,8 @@ function show(id, inputs, view) {
 
 function mounts() {
   return model.mounts.length < 2 ? [] : model.mounts.map(({ key, point }) => {
-    const button = el("button", "", point);
+    const level = views.reportOf(model, point)?.status;
+    const button = el("button", "", point, level && level !== "ok" && [" ", pill(views.TONES[level], level)]);
     button.ariaCurrent = key === model.mount;
     button.onclick = () => {
       model = fresh(key);
@@ -57,13 +61,16 @@ function point(time) {
 function render() {
   const { status, failure } = model;
   if (!status && !failure) return;
-  const problems = views.problems(model);
-  const notices = problems.map(([tone, ...text]) => el("p", `notice ${tone}`, text));
-  const [tone, health] = { bad: ["bad", "Needs action"], warn: ["warn", "Needs attention"] }[problems[0]?.[0]] ?? (model.diagnosed ? ["good", "All is well"] : ["idle", "Checking"]);
+  const { diagnosis } = Object.assign(model, { diagnosis: diagnosed.diagnosis });
+  const notices = views.notices(model).map(([tone, ...text]) => el("p", `notice ${tone}`, text));
+  // The diagnosis follows a failed poll only some seconds later.
+  const level = failure && diagnosis?.status !== "critical" ? "unknown" : diagnosis?.status;
+  const [tone, health] = level ? [views.TONES[level], HEALTH[level]] : ["idle", "Checking"];
+  const levels = diagnosis?.mounts.map(({ status }) => status);
   document.title = `${["bad", "warn"].includes(tone) ? "(!) " : ""}${status?.label ?? ""} lunfs`;
-  show("health", tone, () => [pill(tone, health)]);
+  show("health", health, () => [pill(tone, health)]);
   show("notices", notices.map((notice) => notice.textContent), () => notices);
-  show("mounts", [model.mounts, model.mount], mounts);
+  show("mounts", [model.mounts, model.mount, levels], mounts);
   show("volume", [status?.label, status?.fence, status?.assumptions, model.source, model.point], views.volume);
   main.hidden = !status;
   main.classList.toggle("stale", Boolean(failure));
@@ -76,13 +83,14 @@ function render() {
   show("users", [users, [...model.traffic.values()].map((it) => it.rates)], views.users);
   byId("ha").parentElement.hidden = !status.ha?.summary.workloads.length;
   show("ha", status.ha, safety.ha);
-  show("backups", [Math.floor(second / 10), model.backups], safety.backups);
-  byId("replicas").parentElement.hidden = safety.replicasOf(model).length === 0;
-  show("replicas", [Math.floor(second / 10), model.surveyText], safety.replicas);
+  const expected = [Math.floor(second / 10), model.mount, views.reportOf(model, model.point)?.expected];
+  show("backups", expected, safety.backups);
+  show("replicas", [expected, model.surveyText], safety.replicas);
+  byId("replicas").parentElement.hidden = !byId("replicas").hasChildNodes();
   byId("pool").parentElement.hidden = model.pool.length === 0;
-  show("pool", model.pool, safety.pool);
+  show("pool", [model.pool, levels], safety.pool);
   byId("jobs").parentElement.hidden = !status.jobs?.length;
-  show("jobs", status.jobs, views.jobs);
+  show("jobs", [status.jobs, status.scrub], views.jobs);
   show("disks", users, views.disks);
   show("events", [status.started_ms, model.cursor.events], views.events);
 }
@@ -114,16 +122,15 @@ function noteTraffic({ exports, now_ms }) {
   }));
 }
 
-function apply({ mounts, mount, source, backups = [], pool = [], status, failure }) {
+function apply({ mounts, mount, source, pool = [], status, failure }) {
   const hasRestarted = status && model.status && status.started_ms !== model.status.started_ms;
   if (mount !== model.mount || hasRestarted) model = fresh(mount);
   sessionStorage.mount = mount ?? "";
-  Object.assign(model, { mounts, source, backups, pool, point: mounts.find(({ key }) => key === mount)?.point });
+  Object.assign(model, { mounts, source, pool, point: mounts.find(({ key }) => key === mount)?.point });
   model.failure = failure && { title: FAILURES[failure.state] ?? "No state", why: failure.why };
-  if (failure) Object.assign(model, { diagnosed: undefined, diagnoseAt: 0 });
   if (!mount) model.failure = { title: FAILURES.unmounted, why: "This machine has no lunfs mount." };
+  diagnose(signsOf(status, failure));
   if (!status) return;
-  diagnose(model);
   model.status = status;
   noteBeats(status);
   noteTraffic(status);
@@ -140,18 +147,27 @@ function ask(path, parameters) {
   return fetch(`${path}?${new URLSearchParams(parameters)}`, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
 }
 
-// Asks for the problems that `lunfs status` finds, if that is due. No poll waits for it.
-async function diagnose(asked) {
-  if (performance.now() < asked.diagnoseAt) return;
-  asked.diagnoseAt = Infinity;
+// The parts of a poll whose change makes a new diagnosis worth its cost.
+function signsOf(status, failure) {
+  if (!status) return JSON.stringify(failure?.state);
+  const { pool_full, lease_expired, damage, scrub, paths, holds, ha, space, waits, hosts, jobs } = status;
+  const states = [hosts.map((host) => [host.state, host.is_silent]), jobs?.map((job) => job.state)];
+  return JSON.stringify([pool_full, lease_expired, damage, scrub, paths, holds, ha?.summary.problems, space?.fullness, waits?.length, states]);
+}
+
+// Asks for the diagnosis of `lunfs status`, if that is due. No poll waits for it.
+async function diagnose(signs) {
+  if (performance.now() < diagnosed.endedAt + (signs === diagnosed.signs ? DIAGNOSE_MS : DIAGNOSE_SOON_MS)) return;
+  Object.assign(diagnosed, { signs, endedAt: Infinity });
   try {
-    const response = await ask("problems", { mount: asked.mount });
+    const response = await ask("problems", {});
     if (!response.ok) throw new Error(await response.text());
-    asked.diagnosed = await response.json();
+    diagnosed.diagnosis = await response.json();
   } catch (error) {
-    asked.diagnosed = [{ what: `not everything could be checked (${error.message})`, advice: "run lunfs status" }];
+    const problem = { level: "unknown", what: `nothing could be checked (${error.message})`, advice: "run lunfs status" };
+    diagnosed.diagnosis = { status: "unknown", mounts: [], problems: [problem] };
   }
-  asked.diagnoseAt = performance.now() + DIAGNOSE_MS;
+  diagnosed.endedAt = performance.now();
 }
 
 // Returns whether the token was accepted.

@@ -1,6 +1,7 @@
 // The parts of the page about what survives a loss: workloads under HA, backups, replicas and pools.
 
 import { age, cell, count, el, empty, name, pill } from "./draw.js";
+import { TONES, reportOf } from "./views.js";
 
 export function ha({ status }) {
   const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
@@ -12,35 +13,45 @@ export function ha({ status }) {
     cell("text dim", workload.error && name(workload.error)))))];
 }
 
-function backupState({ error, last_good_ms, age_max_ms }, now) {
-  if (error) return ["warn", "failed"];
-  return now - last_good_ms > age_max_ms ? ["warn", "overdue"] : ["good", "ok"];
+const STATES = { ok: "good", running: "info", waiting: "idle", failed: "warn", overdue: "warn", "not monitored": "idle" };
+const below = (point, path) => (path.startsWith(`${point}/`) ? path.slice(point.length + 1) : path);
+
+// What is expected of these kinds. Those that need attention come first.
+export function expected(model, ...kinds) {
+  const rows = (reportOf(model, model.point)?.expected ?? []).filter(({ kind }) => kinds.includes(kind));
+  return rows.toSorted((a, b) => (STATES[b.state] === "warn") - (STATES[a.state] === "warn"));
 }
 
-// Those that need attention come first.
-export function backups({ status: { now_ms }, backups, point }) {
-  if (backups.length === 0) return [empty("None: see lunfs backup create --monitor.")];
-  const isGood = (backup) => backupState(backup, now_ms)[0] === "good";
-  return [el("table", "", backups.toSorted((a, b) => isGood(a) - isGood(b)).map((backup) => el("tr", "",
-    cell("fit", pill(...backupState(backup, now_ms))),
-    cell("", name(backup.name.startsWith(`${point}/`) ? backup.name.slice(point.length + 1) : backup.name)),
-    cell("number dim", backup.last_good_ms ? ["last good ", age(backup.last_good_ms, now_ms)] : "no good one"))))];
-}
+const expectedRow = ({ status, point }, words) => ({ kind, name: subject, target, state, last_good_ms }) => el("tr", "",
+  cell("fit", pill(STATES[state] ?? "warn", state)),
+  cell("", kind === "scrub" ? "scrub of the volume" : name(below(point, subject)), " ", target && el("small", "", name(`to ${target}`))),
+  cell("number dim", last_good_ms ? [words, age(last_good_ms, status.now_ms)] : "no good one"));
 
-export const replicasOf = ({ survey }) => (survey?.files ?? []).filter((file) => file.role === "replica");
+export function backups(model) {
+  const rows = expected(model, "backup", "scrub").map(expectedRow(model, "last good "));
+  return [rows.length > 0 ? el("table", "", rows) : empty(model.diagnosis ? "None: see lunfs backup create --monitor." : "Reading\u2026")];
+}
 
 // A snapshot keeps its time when it is sent, so its age is what a promotion would lose.
 export function replicas(model) {
-  return [el("table", "", replicasOf(model).sort((a, b) => a.path.localeCompare(b.path)).map(({ path, snapshots }) => {
+  const rows = expected(model, "replica", "replication");
+  const isUnexpected = ({ role, path }) => role === "replica" && !rows.some((row) => row.kind === "replica" && row.name.endsWith(`/${path}`));
+  const others = (model.survey?.files ?? []).filter(isUnexpected).map(({ path, snapshots }) => {
     const newest = snapshots.findLast((snapshot) => !snapshot.name.startsWith("demoted-"));
-    return el("tr", "",
-      cell("", name(path), " ", newest && el("small", "", name(`@${newest.name}`))),
-      cell("number dim", newest ? ["as of ", age(newest.created_ms, model.status.now_ms)] : "nothing received"));
-  }))];
+    return { name: path, state: "not monitored", last_good_ms: newest?.created_ms };
+  });
+  const all = [...rows, ...others].map(expectedRow(model, "as of "));
+  return all.length > 0 ? [el("table", "", all)] : [];
 }
 
-export function pool({ pool: members }) {
-  const state = ({ is_mounted, is_draining }) => (!is_mounted ? ["bad", "not mounted"] : is_draining ? ["info", "draining"] : ["good", "mounted"]);
+export function pool(model) {
+  const { pool: members } = model;
+  const state = ({ point, is_mounted, is_draining }) => {
+    const level = reportOf(model, point)?.status;
+    if (!is_mounted) return ["bad", "not mounted"];
+    if (level && level !== "ok") return [TONES[level], level];
+    return is_draining ? ["info", "draining"] : [level ? "good" : "idle", "mounted"];
+  };
   return [el("table", "", members.map((member) => el("tr", "",
     cell("fit", pill(...state(member))),
     cell("", name(member.point), " ", el("small", "", name(`/@${member.pool}`))),

@@ -7,10 +7,9 @@ const HOUR_MS = 3_600_000;
 // How long a takeover is announced at the top of the page.
 const NOTICE_MS = 600_000;
 const OPS = { read: "Read", write: "Write", flush: "Flush", compare_and_write: "Locks, heartbeats" };
-// The problems of `lunfs status` that each poll shows too, and so sooner.
-const SEEN_AT_ONCE = /^(pool_full|damaged|lease_expired|waiting|reservation_renewed|locking_unsound|slot_damaged|late_writes|takeover|host_(dead|silent)|space_(low|critical|lagging)|lock_frozen|ha(_.*)?)$/;
+export const TONES = { ok: "good", unknown: "warn", warning: "warn", critical: "bad" };
 const ROLES = { copying: "unfinished copy", incoming: "unfinished move" };
-const SOURCES = { filling: "data still arriving", mounted: "mounted backup", "mounted-read-only": "mounted backup" };
+const SOURCES = { filling: "data not all here yet", mounted: "mounted backup", "mounted-read-only": "mounted backup" };
 const OLD_DAEMON = "The daemon is of an older version: mount again to see this.";
 
 const hostName = (host) => name(host.name || `slot ${host.slot}`);
@@ -21,50 +20,27 @@ function present(status, holder) {
   return holder && status.hosts.find((host) => !host.left_ms && hostKey(host) === hostKey(holder));
 }
 
-// What needs attention, worst first, each as tone and text.
-export function problems({ status, failure, diagnosed }) {
-  if (failure) return [["bad", el("b", "", `${failure.title}. `), failure.why]];
-  const all = [];
-  if (status.pool_full) all.push(["bad", "The array's thin pool is full: writes that need space wait. Extend the pool."]);
-  for (const { path, owner, part, block } of status.damage ?? []) {
-    const what = typeof path === "string" ? name(path || "/") : { volume: "The volume's own metadata", directory: "A directory" }[owner] ?? "A file";
-    all.push(["bad", el("b", "", what, " is damaged"), ` (${part} in block ${block}). lunfs status says what to do.`]);
+// The diagnosis of the mount at a path, once there is one.
+export const reportOf = ({ diagnosis }, point) => diagnosis?.mounts.find(({ mountpoint }) => mountpoint === point);
+
+// Why nothing can be shown, the problems of the diagnosis, and then news: each as tone and text.
+export function notices(model) {
+  const { status, failure, diagnosis, point } = model;
+  const all = failure ? [["bad", el("b", "", `${failure.title}. `), failure.why]] : [];
+  const sentence = (text) => name(text[0].toUpperCase() + text.slice(1));
+  for (const { level, what, advice } of [...(diagnosis?.problems ?? []), ...(reportOf(model, point)?.problems ?? [])]) {
+    all.push([TONES[level], el("b", "", sentence(what)), ". To do: ", name(advice), "."]);
   }
-  if (status.lease_expired) all.push(["bad", "This host lacks a heartbeat or its key: all I/O waits. lunfs status says where to look."]);
-  for (const wait of status.waits ?? []) all.push(["warn", `This host has waited ${wait.seconds} s for `, name(wait.what), "."]);
-  if (Number.isFinite(status.reservation_lost_ms)) all.push(["warn", `The array lost its reservation at ${clock(status.now_ms - status.reservation_lost_ms)}. If a fenced machine was still running, power it off and run lunfs check.`]);
-  if (status.unsound_locking) all.push(["warn", `The volume locks by compare-and-write, but ${status.unsound_locking}. Unmount everywhere and run lunfs tune --locking intents.`]);
-  for (const host of status.hosts) {
-    const who = el("b", "", "Host ", hostName(host));
-    if (host.state === "corrupt") all.push(["bad", `Slot ${host.slot} is damaged: unmount everywhere and run lunfs check --repair.`]);
-    else if (host.late_writes_ms) all.push(["warn", who, ` is fenced; its takeover waits ${Math.ceil(host.late_writes_ms / 1000)} s more for writes that the array may still hold.`]);
-    else if (host.state === "claimed") all.push(["bad", who, " is dead and being taken over; its files wait."]);
-    else if (host.state === "dead") all.push(["bad", who, " is dead and not taken over yet; its files wait."]);
-    else if (host.is_silent) all.push(["warn", who, ` sends no heartbeats; it is taken over unless they resume${host.timeout_ms ? ` within ${Math.round(host.timeout_ms / 1000)} s of its last` : ""}.`]);
-    else if (host.state === "recovered" && status.now_ms - host.left_ms < NOTICE_MS) {
-      const by = host.claimed_by ? [" by ", name(host.claimed_by)] : [];
-      all.push(["warn", who, " was taken over", ...by, ` at ${clock(host.left_ms)}. Its synced data is safe, and its VMs can be started elsewhere.`]);
-    }
+  for (const { mountpoint, status: level, problems: [worst] } of diagnosis?.mounts ?? []) {
+    if (worst && mountpoint !== point) all.push([TONES[level], "On ", name(mountpoint), ": ", name(worst.what), "."]);
   }
-  const tone = { low: "warn", critical: "bad" }[status.space?.fullness];
-  if (tone) all.push([tone, el("b", "", `Only ${bytes(status.space.available)} are available`), ": delete disks or snapshots."]);
-  if (status.space?.lags_behind?.length) all.push(["warn", "The free space may be outdated: upgrade ", name(status.space.lags_behind.join(", ")), "."]);
-  for (const path of status.paths.filter((path) => !path.is_up)) {
-    all.push(["warn", el("b", "", `Path ${path.device} is lost`), ` (${path.state}): check its cable, switch and target port.`]);
+  if (failure) return all;
+  for (const host of status.hosts.filter((host) => host.state === "recovered" && status.now_ms - host.left_ms < NOTICE_MS)) {
+    const by = host.claimed_by ? [" by ", name(host.claimed_by)] : [];
+    all.push(["info", el("b", "", "Host ", hostName(host)), " was taken over", ...by, ` at ${clock(host.left_ms)}. Its synced data is safe, and its VMs can be started elsewhere.`]);
   }
-  if (status.locks?.longest_seconds >= 2) {
-    const holder = status.hosts.find((host) => host.slot === status.locks.longest_slot) ?? { slot: status.locks.longest_slot };
-    all.push(["warn", `This host has waited ${Math.round(status.locks.longest_seconds)} s for a lock of `, hostName(holder), "."]);
-  }
-  for (const hold of (status.holds ?? []).filter((hold) => hold.is_frozen)) all.push(["bad", "The holder of the lock ", name(hold.name), " is frozen until this host has its lease."]);
-  if (status.ha?.is_running || status.ha?.is_read) for (const { is_critical, what, advice } of status.ha.summary.problems) all.push([is_critical ? "bad" : "warn", name(what), ": ", name(advice), "."]);
-  else if (status.ha?.summary.workloads.length) all.push(["warn", "The HA agent of this machine does not run: start lunfs-ha."]);
   if (status.hook_events_pending > 0) all.push(["info", `${count(status.hook_events_pending, "event")} in the queues of hooks: see lunfs hooks.`]);
-  for (const { level, code, what, advice } of diagnosed ?? []) {
-    if (!SEEN_AT_ONCE.test(code)) all.push([level === "critical" ? "bad" : "warn", name(what[0].toUpperCase() + what.slice(1)), ". To do: ", name(advice), "."]);
-  }
-  const rank = ([tone]) => ["bad", "warn", "info"].indexOf(tone);
-  return all.sort((a, b) => rank(a) - rank(b));
+  return all;
 }
 
 export function volume({ status, source, point }) {
@@ -103,7 +79,7 @@ export function hosts({ status, beats }) {
 }
 
 function growth({ room, hosts }) {
-  if (!(room > 0)) return room === 0 && "The volume fills its device.";
+  if (!(room > 0)) return room === 0 && "The device has no room to grow into.";
   const running = hosts.filter((host) => ["live", "joining"].includes(host.state));
   const largest = Math.max(...running.map((host) => host.device_size ?? 0));
   const behind = running.filter((host) => (host.device_size ?? 0) < largest).map((host) => host.name);
@@ -213,7 +189,7 @@ function treeRows(node, lines, allUses) {
   const { file, snapshot } = node;
   const note = snapshot ? date(snapshot.created_ms) : !file.is_disk ? "plain file" : file.origin && "clone";
   const states = [ROLES[file?.role] ?? file?.role, SOURCES[file?.source_state] ?? file?.source_state].filter(Boolean);
-  const label = el("span", "", name(file ? file.path : `@${snapshot.name}`), " ", note && el("small", "", note), states.flatMap((state) => [" ", pill("info", state)]));
+  const label = el("span", "", name(file ? file.path : `@${snapshot.name}`), " ", note && el("small", "", note), states.flatMap((state) => [" ", pill("info", state)]), snapshot?.is_damaged && [" ", pill("bad", "damaged")]);
   const byHost = new Map(allUses.filter((use) => use.file === file?.file).map((use) => [use.host, use]));
   const row = el("tr", file ? "disk" : "snapshot",
     cell("", el("div", "branch", lines.map((line) => el("i", line)), label)),
@@ -246,8 +222,10 @@ function jobProgress({ step, done, total }) {
 
 export function jobs({ status }) {
   const tones = { running: "info", cancelling: "info", done: "good", cancelled: "idle" };
+  const hasFindings = status.scrub?.damaged_ranges > 0 || status.scrub?.metadata_errors > 0;
+  const state = (job) => (job.kind === "scrub" && job.state === "done" && hasFindings ? ["bad", "found damage"] : [tones[job.state] ?? "bad", job.state]);
   return [el("table", "", (status.jobs ?? []).map((job) => el("tr", "job",
-    cell("fit", pill(tones[job.state] ?? "bad", job.state)),
+    cell("fit", pill(...state(job))),
     cell("fit dim", job.id),
     cell("", job.kind, " ", job.path && name(job.path)),
     cell("text", job.ended_ms ? [`${clock(job.ended_ms)} `, job.result && name(job.result)] : jobProgress(job)))))];

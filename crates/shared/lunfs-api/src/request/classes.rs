@@ -12,6 +12,7 @@ impl Request {
             | Request::Hosts
             | Request::Counters
             | Request::Watch { .. }
+            | Request::Watchlist { .. }
             | Request::Locks { path: None }
             | Request::RangeLocks { path: None }
             | Request::Exports
@@ -34,6 +35,7 @@ impl Request {
             | Request::Upgrade
             | Request::StartTrim
             | Request::RecordScrub { .. }
+            | Request::ChangeWatchlist { .. }
             | Request::AcceptRepair
             | Request::Mend { .. }
             | Request::Grow { .. }
@@ -147,6 +149,7 @@ impl Request {
             | Request::Upgrade
             | Request::StartTrim
             | Request::RecordScrub { .. }
+            | Request::ChangeWatchlist { .. }
             | Request::AcceptRepair
             | Request::Mend { .. }
             | Request::Grow { .. }
@@ -197,6 +200,7 @@ impl Request {
             | Request::GuestLoad
             | Request::Locate { .. }
             | Request::Watch { .. }
+            | Request::Watchlist { .. }
             | Request::Lease { .. }
             | Request::Departure { .. }
             | Request::ReportHa { .. }

@@ -174,7 +174,7 @@ impl Site {
     /// Fails unless both volumes are sound, and as empty as at first.
     pub fn end(mut self) -> Result<()> {
         self.ok("for it in a0 b0; do lunfs scrub $it; rm $it/.lunfs/scrub/lock; done")?;
-        self.ok("rmdir {a0,b0}/.lunfs/scrub; rm -rf {a0,b0}/.lunfs/pool")?;
+        self.ok("rmdir {a0,b0}/.lunfs/scrub; rm -rf {a0,b0}/.lunfs/{pool,watchlist}")?;
         let (mut used, mut left) = ([0; 2], Vec::new());
         let has_none = wait_until("no file is left", || {
             left = self.run("find a0 b0 -type f")?.stdout;

@@ -122,7 +122,7 @@ fn check_replica_and_space(world: &World, own: &Host, browser: &mut Browser) -> 
     let mut receive = world.lunfs(["receive"]);
     receive.arg(own.point.join("replica.raw")).stdin(File::open(world.path("stream"))?);
     ensure!(receive.status()?.success(), "the stream was not received");
-    browser.wait_for("#replicas", "@monday")?;
+    browser.wait_for("#replicas", "replica.raw")?;
     browser.wait_for("#space", "MiB in snapshots")?;
     File::options().write(true).open(world.path("volume.img"))?.set_len(12 << 30)?;
     browser.wait_for("#space", "Room to grow by 4 GiB").map(drop)

@@ -40,6 +40,7 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use super::error::{Outcome, RequestError};
+use super::watchlist::Pending;
 
 pub(super) use self::create::NewDisk;
 pub(super) use self::fill::{Fills, decode_description};
@@ -79,6 +80,7 @@ pub(super) enum End {
 /// The jobs of a mount, oldest first.
 pub struct Jobs {
     files: SavedJobs,
+    pending: Rc<Pending>,
     entries: RefCell<Vec<Entry>>,
     counts: RefCell<Vec<JobCount>>,
     /// The mount ends, and no job may start.
@@ -117,12 +119,16 @@ impl Entry {
 
 impl Jobs {
     /// Starts with the history that earlier daemons of the mount have left.
-    pub(super) fn new(files: SavedJobs) -> Rc<Jobs> {
-        let entries =
-            files.load().into_iter().map(|saved| Entry { saved, running: None, lock: None });
+    pub(super) fn new(files: SavedJobs, pending: Rc<Pending>) -> Rc<Jobs> {
+        let (began, history) = (now_ms(), files.load());
+        // The others were listed by their own daemons, and may have been dismissed since.
+        let is_newly_lost = |saved: &&Saved| saved.job.ended_ms >= Some(began);
+        history.iter().filter(is_newly_lost).for_each(|saved| pending.note_job(saved));
+        let entries = history.into_iter().map(|saved| Entry { saved, running: None, lock: None });
         let jobs = Jobs {
             entries: RefCell::new(entries.collect()),
             files,
+            pending,
             counts: RefCell::default(),
             is_closed: Cell::default(),
             ended: Notify::new(),
@@ -190,6 +196,7 @@ impl Jobs {
         }
         entry.running = None;
         log(&entry.saved.job);
+        self.pending.note_job(&entry.saved);
         self.count(&entry.saved.job);
         drop(entries);
         self.trim();

@@ -18,7 +18,7 @@ impl Directory {
     }
 
     fn jobs(&self, volume: &str) -> Rc<Jobs> {
-        Jobs::new(SavedJobs::new(&self.0, volume, Path::new("/mnt")))
+        Jobs::new(SavedJobs::new(&self.0, volume, Path::new("/mnt")), Rc::default())
     }
 
     fn paths(&self) -> Vec<PathBuf> {

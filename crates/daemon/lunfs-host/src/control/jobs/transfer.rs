@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Done, Job, JobKind};
+use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_api::transfer::{Ending, TargetChange, TransferStep, Version};
 use lunfs_core::{Error, FileId, Kind, Progress, Result, Volume};
 use lunfs_format::Timestamp;
@@ -217,6 +218,10 @@ impl Server {
                 let created = Timestamp { seconds, nanos: nanos.min(999_999_999) };
                 disks.snapshot_target(disk, name.as_bytes(), created).await?;
                 self.publish(disk).await;
+                let path = self.jobs.path_of(id).filter(|path| !path.ends_with(PARTIAL_SUFFIX));
+                if let Some(path) = path {
+                    self.watch_disk(disk, &path).await;
+                }
             }
             TargetChange::Role(role) => {
                 disks.check(disk, Operation::Extend).await?;

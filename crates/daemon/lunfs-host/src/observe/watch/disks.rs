@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use lunfs_api::scrub::Finding;
 use lunfs_api::transfer::Role;
 use lunfs_api::watch::{self, File, LockOwner, Origin, Snapshot};
 use lunfs_core::{FileId, Survey, SurveyedFile, Volume};
@@ -81,6 +82,7 @@ fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> File
         name: name(&snapshot.name),
         created_ms: snapshot.created.seconds.saturating_mul(1000),
         allocated: bytes(snapshot.blocks),
+        is_damaged: false,
     });
     let locked_by = file.locked_by.iter().map(|by| LockOwner {
         host: holder(by.host),
@@ -101,6 +103,17 @@ fn row(directory: &str, file: &SurveyedFile, visible: &BTreeSet<FileId>) -> File
         source_state: file.source.map(state_of),
         origin: origin
             .map(|(disk, of)| Origin { file: id(*disk), snapshot: of.as_deref().map(name) }),
+    }
+}
+
+/// Marks the snapshots in which a scrub has found damage.
+pub(super) fn mark_damage(survey: &mut watch::Survey, findings: &[Finding]) {
+    for Finding { disk, snapshot: name, .. } in findings {
+        let files = survey.files.iter_mut().filter(|file| file.path == *disk);
+        let snapshots = files.flat_map(|file| &mut file.snapshots);
+        snapshots
+            .filter(|snapshot| snapshot.name == *name)
+            .for_each(|found| found.is_damaged = true);
     }
 }
 

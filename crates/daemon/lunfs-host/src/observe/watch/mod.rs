@@ -230,11 +230,14 @@ impl Watch {
         let notes = self.damage.notes();
         let mut scrub: Summary =
             serde_json::from_slice(&notes.scrub.unwrap_or_default()).unwrap_or_default();
+        let mut updates = since.map(|since| self.updates(since, viewer));
+        if let Some(survey) = updates.as_mut().and_then(|updates| updates.survey.as_mut()) {
+            disks::mark_damage(survey, &scrub.findings);
+        }
         if let Viewer::Member(_) = viewer {
             scrub.findings.clear();
             exports.iter_mut().for_each(|export| export.path = None);
         }
-        let updates = since.map(|since| self.updates(since, viewer));
         let damage = Some(damage::list(&self.damage, &|dir| viewer.may_list(dir)));
         let repaired_ms = notes.repaired.map(|seconds| seconds.saturating_mul(1000));
         Status { exports, updates, damage, scrub: Some(scrub), repaired_ms, ..self.status() }

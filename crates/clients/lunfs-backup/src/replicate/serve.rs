@@ -1,0 +1,140 @@
+//! `lunfs replicate --serve`: answers one request at the site of the replicas.
+
+use std::io::{self, BufRead, Read as _};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lunfs_cli::transfer::Rate;
+use lunfs_client::disk::Disk;
+use lunfs_format::xattr::{ORIGINAL_XATTR, TOGETHER_XATTR};
+use lunfs_mover::plan::REPLICATED;
+use lunfs_mover::receive::{self, ReceiveRequest};
+use lunfs_pool::resolve::{self, Target};
+use lunfs_pool::{expected, series};
+use lunfs_sys::text::decode;
+use lunfs_terminal::out::{self, errln};
+
+use super::site::{Action, Definition, Replica, Reply, Request};
+use crate::placement;
+
+/// A request has a definition and UEFI variables at most.
+const REQUEST_MAX: u64 = 64 << 20;
+
+/// Reads the request from stdin, and prints the reply.
+pub fn run() -> Result<()> {
+    let (mut input, mut line) = (io::stdin().lock(), String::new());
+    input.by_ref().take(REQUEST_MAX).read_line(&mut line)?;
+    let Request { dir, replicas: wanted, action } = serde_json::from_str(&line)
+        .context("the request is invalid, or of a later version: upgrade this machine")?;
+    let path = PathBuf::from(decode(&dir));
+    let is_directory = matches!(resolve::target(&path)?, Target::Directory(_));
+    ensure!(is_directory, "{dir} is no directory of a mounted volume");
+    let replicas =
+        wanted.iter().map(|wanted| replica(&path, wanted)).collect::<Result<Vec<_>>>()?;
+    let mut reply = Reply::default();
+    match action {
+        Action::State => reply.states = replicas.iter().map(state).collect::<Result<_>>()?,
+        Action::Receive { age_max_ms, has_new_source } => {
+            let to = replicas.first().context("the request names no replica")?;
+            let order = ReceiveRequest { to, promotes: false, has_new_source };
+            let work = || receive::receive(&order, input, &Rate::default().options());
+            let summary = expected::receiving(to, age_max_ms.map(Duration::from_millis), work)?;
+            summary.warning.inspect(|warning| errln!("{warning}"));
+        }
+        Action::Conclude { snapshot, kept, definition } => {
+            conclude(&replicas, &snapshot, kept, definition)?;
+            for (replica, Replica { disk, .. }) in replicas.iter().zip(&wanted) {
+                replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
+                replica.set_xattr(
+                    TOGETHER_XATTR,
+                    (replicas.len() > 1).then_some(snapshot.as_bytes()),
+                )?;
+            }
+        }
+    }
+    out::json(reply);
+    Ok(())
+}
+
+/// The demoted disk to which a failback goes. It may be outside the directory of the request, as on
+/// another volume.
+fn demoted_original(wanted: &Replica) -> Result<Option<Disk>> {
+    let Some(path) = &wanted.original else { return Ok(None) };
+    let real = match series::real(decode(path).as_ref()) {
+        Err(why) if lunfs_pool::is_missing(&why) => return Ok(None),
+        real => real?,
+    };
+    let Some(disk) = Disk::named_if_mounted(&real)? else { return Ok(None) };
+    let Some(history) = disk.find_history()? else { return Ok(None) };
+    let was_demoted = history.role.is_some()
+        && history.versions.iter().any(|version| receive::is_of_demotion(&version.name));
+    Ok((was_demoted && disk.lineage()?.as_ref() == Some(&wanted.lineage)).then_some(disk))
+}
+
+/// A replica below `dir`, with its directories. It need not exist.
+fn replica(dir: &Path, wanted: &Replica) -> Result<Disk> {
+    let name = &wanted.name;
+    let below = PathBuf::from(decode(name));
+    let is_below = below.components().all(|part| matches!(part, Component::Normal(_)));
+    ensure!(is_below && !name.is_empty(), "{name} is not below the directory of the replicas");
+    let path = dir.join(below);
+    let has_lineage =
+        |real: PathBuf| anyhow::Ok(Disk::find(&real)?.lineage()?.as_ref() == Some(&wanted.lineage));
+    if let Some(original) = demoted_original(wanted)?
+        && !series::real(&path).and_then(has_lineage).unwrap_or(false)
+    {
+        return Ok(original);
+    }
+    if series::real(path.parent().unwrap_or(dir)).is_ok_and(|parent| parent.is_dir())
+        || path.starts_with("/@")
+    {
+        return Disk::named(&resolve::replica(&path)?);
+    }
+    placement::prepared(&path, 0)
+}
+
+fn state(replica: &Disk) -> Result<String> {
+    if let Some(history) = replica.find_history()? {
+        ensure!(
+            history.role.is_some(),
+            "{} is no replica. If it was promoted, it has the newer data: do not demote it, and \
+             stop this replication",
+            replica.shown()
+        );
+        receive::ensure_replica(replica)?;
+    }
+    Ok(receive::state(replica)?.to_string())
+}
+
+fn conclude(
+    replicas: &[Disk],
+    snapshot: &str,
+    kept: usize,
+    definition: Option<Definition>,
+) -> Result<()> {
+    // Only then may their older snapshots go, and is the definition not that of a running VM.
+    receive::common_snapshot(replicas, Some(snapshot))?;
+    if let Some(Definition { name, xml, nvram, files }) = definition {
+        let targets = Vec::from_iter(files.iter().zip(replicas));
+        ensure!(!targets.is_empty(), "the definition has no disks");
+        placement::define(
+            &format!("{name}.replica"),
+            [Some(xml.into()), nvram],
+            &targets,
+            placement::replace,
+        )?;
+    }
+    for replica in replicas {
+        let mut own = replica.history()?.versions;
+        own.retain(|version| version.name.starts_with(REPLICATED) && version.name != snapshot);
+        own.truncate(own.len().saturating_sub(kept.saturating_sub(1)));
+        for old in own {
+            // It may be in use, as for a test. The next run tries again.
+            if let Err(why) = replica.delete_snapshots(|version| *version == old) {
+                errln!("an old snapshot stays: {why:#}");
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,171 @@
+//! What a run of backups or of replication works on, and where its outcomes are noted.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, anyhow};
+use lunfs_api::transfer::RoleKind;
+use lunfs_api::watchlist::{self, Routine};
+use lunfs_cli::backup::Selection;
+use lunfs_client::{control, location};
+use lunfs_pool::disks::list;
+use lunfs_pool::expected::{Expectations, Limit};
+use lunfs_pool::resolve::{self, Directory, Target};
+use lunfs_pool::series;
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
+use lunfs_terminal::out::errln;
+
+use crate::source::{Source, owner_of, running_domains};
+
+/// Stands for the domains while libvirt does not list them.
+const RUNNING_DOMAINS: &str = "(running domains)";
+
+/// What one backup or one replication holds.
+pub struct Subject {
+    /// Its domain, or the path of its first disk.
+    pub name: String,
+    contents: Contents,
+}
+
+enum Contents {
+    Disks(Vec<PathBuf>),
+    /// The domain of its name, with its UUID if that is known.
+    Domain(Option<String>),
+    /// It stands for subjects that are unknown for this reason, fails, and so shows in `status`.
+    Unknown(String),
+}
+
+/// The subjects of a run.
+pub struct Subjects {
+    /// In their order.
+    pub all: Vec<Subject>,
+    /// The directories and lists whose subjects are all known.
+    listed: Vec<String>,
+    kind: Routine,
+    target: String,
+}
+
+impl Subject {
+    fn of_disks(disks: Vec<PathBuf>) -> Subject {
+        let absolute = |_| location::absolute(&resolve::name(&disks[0]));
+        let name = series::find(&disks[0]).map_or_else(absolute, |(_, name)| name);
+        Subject { name, contents: Contents::Disks(disks) }
+    }
+
+    /// Finds its disks.
+    pub fn source(&self) -> Result<Source> {
+        match &self.contents {
+            Contents::Disks(disks) => Source::of_disks(disks),
+            Contents::Domain(_) => Source::of_domain(&self.name),
+            Contents::Unknown(why) => Err(anyhow!("{why}")),
+        }
+    }
+
+    /// The mount of its first disk, or of the place where that should be.
+    fn mount(&self) -> Option<Mount> {
+        match self.source() {
+            Ok(source) => Some(source.disks[0].mount.clone()),
+            Err(_) if self.name.starts_with('/') => {
+                control::containing_mount(decode(&self.name).as_ref()).ok()?
+            }
+            Err(_) => None,
+        }
+    }
+}
+
+impl Subjects {
+    /// Finds the subjects of a routine that writes to `target`.
+    pub fn of(selection: &Selection, kind: Routine, target: String) -> Subjects {
+        let mut subjects = Subjects { all: Vec::new(), listed: Vec::new(), kind, target };
+        let mut disks = Vec::new();
+        for path in &selection.disks {
+            match resolve::target(path) {
+                Ok(Target::Directory(dir)) => subjects.add_directory(path, &dir),
+                // Its attempt reports the error.
+                Ok(Target::File(_)) | Err(_) => disks.push(path.clone()),
+            }
+        }
+        let groups = disks.chunks(if selection.each { 1 } else { disks.len().max(1) });
+        subjects.all.splice(..0, groups.map(|disks| Subject::of_disks(disks.into())));
+        let mut names = BTreeSet::new();
+        subjects.all.retain(|subject| names.insert(subject.name.clone()));
+        let mut domains = BTreeSet::from_iter(selection.domain.iter().cloned());
+        if selection.running_domains {
+            let running = running_domains().map(|running| domains.extend(running));
+            subjects.add_list(RUNNING_DOMAINS.into(), running.err().map(|why| format!("{why:#}")));
+        }
+        subjects.all.extend(
+            domains
+                .into_iter()
+                .map(|name| Subject { contents: Contents::Domain(owner_of(&name)), name }),
+        );
+        subjects
+    }
+
+    fn add_list(&mut self, name: String, failure: Option<String>) {
+        match failure {
+            Some(why) => self.all.push(Subject { name, contents: Contents::Unknown(why) }),
+            None => self.listed.push(name),
+        }
+    }
+
+    /// Adds a subject for each disk below a directory, and one for those that may be missing.
+    fn add_directory(&mut self, path: &Path, dir: &Directory) {
+        let (mut disks, failure) = match list::to_back_up(dir) {
+            Ok((disks, false)) => (disks, Some("not all of its disks can be listed".into())),
+            Ok((disks, true)) if disks.is_empty() => (disks, Some("it has no disks".into())),
+            Ok((disks, true)) => (disks, None),
+            Err(why) => (BTreeSet::new(), Some(format!("{why:#}"))),
+        };
+        if self.kind == Routine::Replication {
+            // Two sites may replicate to each other.
+            let is_replica = |path| {
+                anyhow::Ok(
+                    series::find(path)?
+                        .0
+                        .history()?
+                        .role
+                        .is_some_and(|role| role.kind == RoleKind::Replica),
+                )
+            };
+            disks =
+                disks.iter().filter(|path| !is_replica(path).unwrap_or(false)).cloned().collect();
+        }
+        // A failure costs only these warnings.
+        for image in list::plain_images(dir).unwrap_or_default() {
+            errln!(
+                "{} is a plain file, and is left out: `lunfs disk convert` makes it a disk",
+                encode(image)
+            );
+        }
+        self.all.extend(disks.into_iter().map(|disk| Subject::of_disks(vec![disk])));
+        self.add_list(location::absolute(path), failure);
+    }
+
+    /// What identifies the expectation of a subject.
+    pub fn key(&self, subject: &Subject) -> watchlist::Subject {
+        let uuid = match &subject.contents {
+            Contents::Domain(uuid) => uuid.clone().unwrap_or_default(),
+            _ => String::new(),
+        };
+        watchlist::Subject { uuid, ..self.key_of_name(&subject.name) }
+    }
+
+    fn key_of_name(&self, name: &str) -> watchlist::Subject {
+        let (kind, target) = (self.kind.clone(), self.target.clone());
+        watchlist::Subject { kind, name: name.into(), target, uuid: String::new() }
+    }
+
+    /// Expects all subjects, and no longer what has stood for unknown ones.
+    pub fn expect(&self, lists: &mut Expectations, limit: Limit) -> Result<()> {
+        let expect =
+            |subject: &Subject| lists.expect(&self.key(subject), limit, &|| subject.mount());
+        let mut results = Vec::from_iter(self.all.iter().map(expect));
+        for name in &self.listed {
+            let found = lists.of_subject(&self.key_of_name(name)).into_iter();
+            results.extend(found.map(|found| lists.forget(&found.subject).map(drop)));
+        }
+        results.into_iter().collect()
+    }
+}
