@@ -90,7 +90,7 @@ const SECTIONS: &[(&str, &str, &str)] = &[
     ("vms.md", "## Exports", EXPORT_SETUP),
     ("backup.md", "## With other backup programs", ""),
     ("backup.md", "## A nightly backup", "export RESTIC_REPOSITORY=vms RESTIC_PASSWORD=manual\n"),
-    ("backup.md", "## By hand", ""),
+    ("backup.md", "## By hand", DIRECTORY_SETUP),
     ("disks.md", "## Directories of disks", "mkdir /mnt/ds1/pool\n"),
     ("disks.md", "## Nightly snapshots", ""),
     ("volumes.md", "## Giving space back", ""),
@@ -152,6 +152,10 @@ qemu-img create -q -f qcow2 debian.qcow2 1G
 /// Setup for the export examples; the disk examples have deleted their disk.
 const EXPORT_SETUP: &str = "lunfs disk create /mnt/ds1/db.raw --size 1G
 lunfs snapshot create /mnt/ds1/db.raw@monday
+";
+/// Setup for the backup of a directory.
+const DIRECTORY_SETUP: &str = "mkdir /mnt/ds1/images
+lunfs disk create /mnt/ds1/images/web.raw --size 1G
 ";
 
 /// Redirects the examples' paths to `scratch` and unmounts on exit.
