@@ -140,3 +140,26 @@ fn the_old_program_takes_over_if_the_new_one_cannot_mount() {
     drop(vm);
     ok(&fixture, "lunfs unmount a");
 }
+
+/// A manager copied an image with `qemu-img convert`, which does not flush, and deleted the source.
+/// After a crash of the machine, the copy was all zeroes.
+#[test_needs(fuse, qemu, linux_6_9)]
+fn an_image_is_durable_when_it_is_closed() {
+    for (copy, format) in [
+        ("qemu-img convert -O qcow2 small a/d", "qcow2"),
+        ("qemu-img convert -O vmdk -o subformat=monolithicFlat small a/d.vmdk", "vmdk"),
+        ("cp small a/d.raw", "raw"),
+        ("truncate -s 1M small; cp --sparse=always small a/d", "raw"),
+        ("lunfs disk create a/d --size 8K; dd if=small of=a/d conv=notrunc", "raw"),
+        ("truncate -s 8K a/d; dd if=small of=$(lunfs attach a/d) conv=notrunc", "raw"),
+    ] {
+        let fixture = Fixture::new("closed");
+        let mut a = fixture.mount("a");
+        let daemon = a.daemon().unwrap().as_raw_pid();
+        ok(&fixture, &format!("head -c 8K /dev/urandom >small; {copy}; kill -9 {daemon}"));
+        a.kill();
+        ok(&fixture, "rm -rf /run/lunfs/unflushed");
+        let _b = fixture.mount("b");
+        ok(&fixture, &format!("qemu-img compare -U -f raw -F {format} small $(ls b/d b/d.* 2>&-)"));
+    }
+}

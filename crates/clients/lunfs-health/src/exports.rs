@@ -1,7 +1,7 @@
 //! The problems of exports: their states, and lines of the lists that have no export.
 
 use lunfs_api::reply::{Export, ExportState};
-use lunfs_pool::moves::kinds::is_medium;
+use lunfs_rules::vm_files::is_medium;
 
 use crate::facts::{Disagreements, Facts};
 use crate::problem::{Level, Problem};

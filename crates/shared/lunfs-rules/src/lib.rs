@@ -7,6 +7,7 @@
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
 //! | [`file_move`] | the steps that move a plain file within a pool |
+//! | [`vm_files`] | which plain files belong to VMs |
 //! | [`ha`] | named locks, their guard, and placement (R30) |
 //! | [`rejoin`] | whether and when a fenced host mounts again by itself |
 //! | `stored` | in which directory each type of record is kept |
@@ -23,6 +24,7 @@ pub mod limits;
 pub mod rejoin;
 pub mod relocation;
 mod stored;
+pub mod vm_files;
 
 pub use instant::Instant;
 pub use kind::Kind;

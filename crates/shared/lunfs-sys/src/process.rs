@@ -35,11 +35,15 @@ pub fn is_trusted_process(pid: u32) -> bool {
 
 /// Whether a process is gone, has given up its memory, or was killed.
 pub fn is_exiting(pid: i32) -> bool {
-    let is_killed = |name| {
+    status_field(pid, "VmSize:").is_none() || is_killed(pid)
+}
+
+/// Whether a process or one of its threads has got SIGKILL, and is not gone yet.
+pub fn is_killed(pid: i32) -> bool {
+    ["ShdPnd:", "SigPnd:"].into_iter().any(|name| {
         let pending = status_field(pid, name).and_then(|mask| u128::from_str_radix(&mask, 16).ok());
         pending.is_some_and(|signals| signals & 1 << (libc::SIGKILL - 1) != 0)
-    };
-    status_field(pid, "VmSize:").is_none() || is_killed("ShdPnd:") || is_killed("SigPnd:")
+    })
 }
 
 /// The name of a process; `None` if it has exited.

@@ -10,11 +10,11 @@ use lunfs_api::transfer::RoleKind;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::failure::{CouldNotRun, is_reply, refused};
 use lunfs_client::{control, location};
+use lunfs_rules::vm_files;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use crate::moves::kinds;
 use crate::resolve::{self, Part, Target};
 use crate::tree;
 
@@ -115,7 +115,7 @@ pub fn plain_images(dir: &resolve::Directory) -> Result<Vec<PathBuf>> {
         let (mount, inside) =
             (location::whole_mount(&part.mount), PathBuf::from(decode(&part.inside)));
         let names = tree::walk(&mount)?.into_iter().filter(|(_, found)| found.is_file());
-        for (name, _) in names.filter(|(name, _)| kinds::is_disk_image(name)) {
+        for (name, _) in names.filter(|(name, _)| vm_files::is_disk_image(name)) {
             let Ok(rest) = name.strip_prefix(&inside) else { continue };
             let reply = location::call(&mount, request::History { path: encode(&name) });
             all.extend(

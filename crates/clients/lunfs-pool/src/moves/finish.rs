@@ -14,12 +14,12 @@ use lunfs_client::wait::poll;
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
 use lunfs_mover::relocate::{MoveRequest, relocate, unfinished};
+use lunfs_rules::vm_files;
 use lunfs_sys::file_exports;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 
 use super::checks::users_of;
-use super::kinds;
 use super::plain::{self, Side};
 use crate::record::Label;
 use crate::verdict::LEFT;
@@ -169,7 +169,7 @@ fn move_to_other_name(path: &Path) -> Result<Option<[Disk; 2]>> {
 
 /// The original that the export at a path serves, if that is of a medium which has moved to `real`.
 fn exported_original(export: &Path, real: &Path) -> Result<Option<PathBuf>> {
-    let named = kinds::is_medium(real).then(|| crate::named(real)).transpose()?.flatten();
+    let named = vm_files::is_medium(real).then(|| crate::named(real)).transpose()?.flatten();
     let mount = file_exports()?.into_iter().rfind(|mount| mount.point == export);
     let Some((named, mount)) = named.zip(mount) else { return Ok(None) };
     let original = tree::with_suffix(&mount.source_path().join(&named.name), LEFT);

@@ -12,12 +12,12 @@ use lunfs_api::{ErrorKind, reply};
 use lunfs_client::disk::call;
 use lunfs_client::failure::{failure_of, is_reply};
 use lunfs_mover::overlay;
+use lunfs_rules::vm_files;
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
 use rustix::fs::OFlags;
 
 use super::finish::disk_on;
-use super::kinds;
 use super::planner::{Item, Volume};
 use super::queue::Queue;
 use crate::placement::group_of;
@@ -82,7 +82,7 @@ impl Entry {
                 return Ok(());
             }
         }
-        self.is_of_vm = kinds::is_of_vm(&self.name);
+        self.is_of_vm = vm_files::is_of_vm(&self.name);
         if found.is_symlink() {
             self.kind = Kind::Link;
             return Ok(());
@@ -297,7 +297,7 @@ impl Inventory {
         let belongs_to_vm = |entry: &Entry| match entry.kind {
             Kind::Plain => {
                 is_image(entry)
-                    || kinds::is_definition(&entry.name) && vms.contains(&entry.item.group)
+                    || vm_files::is_definition(&entry.name) && vms.contains(&entry.item.group)
             }
             Kind::Link => entry.is_of_vm || leads_to_image(entry) == Some(true),
             _ => true,

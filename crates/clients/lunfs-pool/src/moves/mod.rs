@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`queue`] | the moves from a volume, in a record on it |
-//! | [`kinds`], `plain` | which plain files belong to VMs; moves a plain file or a link |
+//! | `plain` | moves a plain file or a link |
 //! | [`finish`] | ends a move whose command has died in its last steps |
 //! | [`remains`] | what keeps a member in its pool |
 //! | [`domains`] | the files that libvirt would not find after a move |
@@ -17,7 +17,6 @@ mod checks;
 pub mod domains;
 pub mod finish;
 mod inventory;
-pub mod kinds;
 pub mod manual;
 mod orphans;
 mod plain;

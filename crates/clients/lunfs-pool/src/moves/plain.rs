@@ -39,6 +39,7 @@ use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
 use lunfs_rules::disk_state::Operation;
 use lunfs_rules::file_move::FileStep;
+use lunfs_rules::vm_files;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_sys::trusted_path::PathHandle;
@@ -47,7 +48,6 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::kinds;
 use crate::verdict::{ARRIVING, LEAVING, LEFT};
 use crate::{Member, tree};
 
@@ -157,7 +157,7 @@ impl Side {
     }
 
     fn is_medium(&self) -> bool {
-        kinds::is_medium(&self.name)
+        vm_files::is_medium(&self.name)
     }
 
     /// Gives this form the name itself, unless it is gone, as after another process has done that.

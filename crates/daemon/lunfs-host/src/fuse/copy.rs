@@ -25,7 +25,7 @@ impl Server {
         writer: Writer,
     ) -> FuseResult<u32> {
         let source = self.file_of(0, Some(from.0))?;
-        let target = self.file_of(0, Some(to.0))?;
+        let target = self.file_to_change(to.0)?;
         let size = self.volume.files.getattr(source).await.or_errno()?.size;
         self.open_files.revalidate(source, size).await;
         self.open_files.flush_for_direct_read(source, from.1, len).await;

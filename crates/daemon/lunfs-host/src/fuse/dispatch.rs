@@ -272,7 +272,7 @@ impl Context<'_> {
                 server.fsync(handle, only_data).await.map(empty)
             }
             Operation::Flush { handle, lock_owner } => {
-                server.flush(handle, lock_owner).await.map(empty)
+                Box::pin(server.flush(self.recipient.thread, handle, lock_owner)).await.map(empty)
             }
             Operation::Release { handle } => {
                 server.close(handle).await;

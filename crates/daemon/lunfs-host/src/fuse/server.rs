@@ -14,7 +14,7 @@ use lunfs_core::{
 };
 use lunfs_format::BlockNo;
 use lunfs_sys::boottime;
-use lunfs_sys::process::process_of;
+use lunfs_sys::process::{is_killed, process_of};
 use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -104,6 +104,17 @@ impl Server {
         }
     }
 
+    pub(super) fn file_to_change(&self, handle: u64) -> FuseResult<FileId> {
+        self.handles.borrow_mut().file_to_change(handle)
+    }
+
+    /// Like `entry`, for a file that was found by its name.
+    pub(super) fn named_entry(&self, attr: Attr, name: &[u8]) -> Entry {
+        let entry = self.entry(attr);
+        self.nodes.borrow_mut().note_name(entry.node, name);
+        entry
+    }
+
     /// Counts a lookup of the file.
     pub(super) fn entry(&self, attr: Attr) -> Entry {
         self.nodes.borrow_mut().remember(attr.id);
@@ -136,7 +147,7 @@ impl Server {
             name => self.volume.dirs.lookup(self.file(dir)?, name).await.or_errno()?,
         };
         self.open_files.prepare_size_report(attr.id, attr.size).await;
-        Ok(self.entry(attr))
+        Ok(self.named_entry(attr, name))
     }
 
     /// Finds a file by a node id that the kernel has forgotten, or that came from another mount.
@@ -172,7 +183,7 @@ impl Server {
             true => self.volume.disks.create_as_file(dir, name, new),
             false => self.volume.dirs.create_buffered(dir, name, new),
         };
-        Ok(self.entry(creating.await.or_errno()?))
+        Ok(self.named_entry(creating.await.or_errno()?, name))
     }
 
     /// Creates and opens an `O_TMPFILE`.
@@ -293,7 +304,7 @@ impl Server {
         let has_size = set.size.is_some();
         if has_size {
             match handle {
-                Some(_) => self.prepare_change(file, writer).await?,
+                Some(handle) => self.prepare_change(self.file_to_change(handle)?, writer).await?,
                 None => self.volume.files.clear_privileges(file, writer).await.or_errno()?,
             }
             // The kernel also sends a mode, but has not cleared every bit that must go.
@@ -397,13 +408,23 @@ impl Server {
         }
     }
 
-    /// Handles close(2): releases the locks of the process, and fails if the host has self-fenced.
-    pub async fn flush(&self, handle: u64, lock_owner: u64) -> FuseResult<()> {
-        // This includes locks acquired through other handles.
+    /// Handles close(2) by a thread: makes a changed image durable, releases the locks of the
+    /// process, and fails if the host has self-fenced.
+    pub async fn flush(&self, thread: u32, handle: u64, lock_owner: u64) -> FuseResult<()> {
+        let mut synced = Ok(());
         if let Ok(file) = self.file_of(0, Some(handle)) {
+            // VM managers copy an image without a flush, and delete its source: a crash after that
+            // would lose both. A killed process reports no copy, and must not wait for the LUN.
+            if self.handles.borrow().has_changed_file(handle)
+                && self.nodes.borrow().may_be_image(file)
+                && !is_killed(thread.cast_signed())
+            {
+                synced = self.volume.data.sync_data(file).await.or_errno();
+            }
+            // This includes locks acquired through other handles.
             self.volume.file_locks.unlock_on_close(file, ClosedOwner::Process(lock_owner)).await;
         }
-        if self.volume.stopped().is_some() { Err(Errno::IO) } else { Ok(()) }
+        if self.volume.stopped().is_some() { Err(Errno::IO) } else { synced }
     }
 
     pub async fn read(
@@ -428,7 +449,7 @@ impl Server {
         data: Bytes,
         kind: WriteKind,
     ) -> FuseResult<u32> {
-        let file = self.file_of(0, Some(handle))?;
+        let file = self.file_to_change(handle)?;
         let len = u32::try_from(data.len()).map_err(|_| Errno::INVAL)?;
         if kind.writer.is_none() {
             return self.open_files.write_back(file, at, data.into()).await.map(|()| len);
@@ -508,7 +529,7 @@ impl Server {
         mode: Fallocate,
         writer: Writer,
     ) -> FuseResult<()> {
-        let file = self.file_of(0, Some(handle))?;
+        let file = self.file_to_change(handle)?;
         self.prepare_change(file, writer).await?;
         let change = async { self.volume.data.fallocate(file, at, len, mode).await.or_errno() };
         match mode {

@@ -15,6 +15,7 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use lunfs_core::{Fallocate, Space};
+use lunfs_sys::process::{is_killed, process_of};
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 
@@ -125,6 +126,8 @@ pub struct FileFrontend {
     bytes: usize,
     /// The requests since the last large write, up to `STREAM_GAP`.
     since_large: u32,
+    /// A change has started since the last flush.
+    is_unflushed: bool,
 }
 
 impl Frontend for FileFrontend {
@@ -164,6 +167,7 @@ impl FileFrontend {
             asked: 0,
             bytes: 0,
             since_large: STREAM_GAP,
+            is_unflushed: false,
         }
     }
 
@@ -224,7 +228,11 @@ impl FileFrontend {
             Ok(Operation::Statfs) => {
                 self.reply(request.unique, Ok(&encode::space(&Space::default())));
             }
-            Ok(Operation::Flush { lock_owner, .. }) if !self.view.has_locks(lock_owner) => {
+            // The session flushes before it releases the locks of a writer.
+            Ok(Operation::Flush { handle, lock_owner }) if !self.view.has_locks(lock_owner) => {
+                if self.must_flush_at_close(handle, request.thread) {
+                    return Some(io(handle, Action::Flush));
+                }
                 self.reply(request.unique, Ok(&[]));
             }
             Err(error) => self.reply(request.unique, Err(error)),
@@ -234,6 +242,16 @@ impl FileFrontend {
             Ok(_) => self.gate = Gate::Draining(Message::Request(Box::new(request)), None),
         }
         None
+    }
+
+    /// Whether a writer closes the file after changes, which must be durable then as on the mount.
+    /// Its children close their copies too, and a killed VM must not wait for the LUN.
+    fn must_flush_at_close(&self, handle: u64, thread: u32) -> bool {
+        let handle = self.view.table.handles.get(&handle);
+        let writer = handle.filter(|handle| handle.may_write && !handle.is_refused);
+        let opener = writer.and_then(|writer| writer.client).filter(|_| self.is_unflushed);
+        opener.is_some_and(|opener| process_of(thread).map(u64::from) == Some(opener.pid))
+            && !is_killed(thread.cast_signed())
     }
 
     fn prepare_and_start(&mut self, mut io: Io) -> io::Result<()> {
@@ -268,6 +286,11 @@ impl FileFrontend {
             return Ok(());
         }
         self.bytes += io.len();
+        match io.action {
+            Action::Write { .. } | Action::Zero { .. } => self.is_unflushed = true,
+            Action::Flush => self.is_unflushed = false,
+            Action::Read { .. } => {}
+        }
         let (action, is_durable, in_log) = (io.action, io.is_durable, io.in_log.take());
         self.pipeline.start_with(io, action, is_durable, in_log)
     }

@@ -1,10 +1,14 @@
-//! Which plain files belong to VMs, by their names. No I/O.
+//! Which plain files belong to VMs, by their names.
 //!
-//! libvirt's hook and the plugin for Proxmox VE find these on any member. Nothing follows any other
-//! file.
+//! libvirt's hook and the plugin for Proxmox VE find these on any member of a pool. Nothing follows
+//! any other file.
 
 use std::ffi::OsStr;
 use std::path::Path;
+
+/// A file of this size may be an image, whatever its name: no qcow2 image is smaller, and no store
+/// of UEFI variables.
+pub const IMAGE_BYTES_MIN: u64 = 128 << 10;
 
 /// Images, media, UEFI variables and the states of TPMs.
 const EXTENSIONS: [&str; 12] =
