@@ -12,8 +12,9 @@
 # - Nothing is created, deleted or listed unless the path is on a lunfs mount.
 # - A disk is never read to describe it, as qemu-img would: that stalls its VM on another host.
 # - A new or changed name is durable before Proxmox VE records it.
-# - Only a VM gets the path of a file export, which ends by itself when it is unused. Tools and
-#   containers get the file on the mount, and so does a VM whose export cannot start.
+# - Only a guest gets the path of a file export, which ends by itself when it is unused. Tools get
+#   the file on the mount, and so does a guest whose export cannot start.
+# - Nothing is waited for under Proxmox's lock of the storage, which all nodes share.
 # - QEMU takes no image locks here, so each VM is announced before it opens an image of its own.
 
 package PVE::Storage::Custom::LunfsPlugin;
@@ -33,7 +34,7 @@ use IO::Handle;
 use JSON::PP;
 use List::Util qw(any first sum0 uniq);
 use POSIX qw(ceil);
-use Time::HiRes qw(sleep);
+use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 use Time::Local qw(timegm);
 
 use PVE::Storage;
@@ -57,7 +58,7 @@ my %ALLOCATION = (falloc => 'lazy', full => 'eager');
 my $EXPORTS = '/run/lunfs-disks';
 # The functions of qemu-server that pass the result of `path` to a VM.
 my @ATTACHES_DRIVE = qw(get_path_and_format print_drive_commandline_full
-    print_ovmf_drive_commandlines qemu_drive_mirror);
+    print_ovmf_drive_commandlines qemu_drive_mirror attach_fleecing_images);
 # The images that no VM writes as a disk. They never get snapshots.
 my $AUXILIARY = qr!/vm-\d+-(?:cloudinit\.|state-)!;
 # The records of the pools that this node has seen.
@@ -67,25 +68,33 @@ my @ORIGINAL = qw(.lunfs-leaving .lunfs-left);
 my @COPY = qw(.partial .lunfs-arriving);
 # The most links, or steps of moves, that one lookup follows.
 my $HOPS_MAX = 16;
+# How long a deleted disk waits for a backup or a transfer that reads it, in seconds.
+my $READER_SECONDS = 24 * 3600;
 
-# A stopped VM's disk is released asynchronously: this often it is tried, 0.1 s apart.
-our $BUSY_ATTEMPTS = 30;
+# A stopped VM's disk is released asynchronously, and tried again for this long.
+our $BUSY_SECONDS = 3;
+# Set while the lock of a storage is held. `is_busy`: the call should be repeated. `afterwards`: a
+# function with the slow part of the call.
+our $LOCK;
 
 # The lunfs command
 
+# Returns the output of a command, and its error message if it has failed. Dies if it has not ended
+# by itself, since it may have done its work then.
 my sub run {
     my (@command) = @_;
     my ($output, $errors) = ('', '');
     # Preallocation takes as long as it takes, and its job would outlive a killed command.
     my $is_job = "@command" =~ /^\S+ disk create .* --format (?:lazy|eager)\b/;
-    my $status = PVE::Tools::run_command(
-        \@command,
+    my %options = (
         outfunc => sub { $output .= "$_[0]\n" },
         errfunc => sub { $errors .= "$_[0]\n" },
         timeout => $is_job ? undef : $COMMAND_SECONDS,
-        noerr => 1,
     );
-    return ($output, $status ? $errors || "'@command' failed with status $status\n" : undef);
+    local $@;
+    return ($output, undef) if eval { PVE::Tools::run_command(\@command, %options); 1 };
+    die "$errors$@" if $@ !~ /exit code \d+$/;
+    return ($output, $errors || $@);
 }
 
 # With --json, the last line repeats the error for programs.
@@ -108,12 +117,14 @@ my sub decode_path {
     return $path =~ s/\0([0-9a-f]{2})/chr(hex($1))/ger;
 }
 
-# Repeats $attempt while it returns a reason, then dies with that.
+# Repeats $attempt while it returns a reason, then dies with that. Under the lock of a storage,
+# `cluster_lock_storage` repeats the whole call instead.
 my sub retry_while_busy {
     my ($attempt) = @_;
-    for my $left (reverse 0 .. $BUSY_ATTEMPTS - 1) {
-        my $reason = $attempt->() // return;
-        die $reason if !$left;
+    my $deadline = clock_gettime(CLOCK_MONOTONIC) + $BUSY_SECONDS;
+    while (defined(my $reason = $attempt->())) {
+        $LOCK->{is_busy} = 1 if $LOCK;
+        die $reason if $LOCK || clock_gettime(CLOCK_MONOTONIC) >= $deadline;
         sleep(0.1);
     }
 }
@@ -314,7 +325,7 @@ my sub images_in {
     for my $owner ($vmid // grep { /^\d+\z/ } entries_in($tree, '')) {
         push @images, map { "$owner/$_" } entries_in($tree, $owner);
     }
-    return grep { m!/[^.\s]\S*\.(?:raw|qcow2)\z! } @images;
+    return grep { m!/[^.\s]\S*\.(?:raw|qcow2|vmdk)\z! } @images;
 }
 
 # The name of the directory for a type of content.
@@ -507,19 +518,26 @@ my sub refresh_base_snapshot {
 
 # Users of a disk
 
-# Whether one of these functions is on the call stack. The storage API does not tell its occasions.
-my sub is_called_by {
+# The arguments of one of these functions, if it is on the call stack. The storage API does not tell
+# its occasions.
+my sub arguments_of {
     my %wanted = map { $_ => 1 } @_;
     for (my $depth = 1; my $function = (caller($depth))[3]; $depth++) {
-        return 1 if $wanted{ $function =~ s/.*:://r };
+        next if !$wanted{ $function =~ s/.*:://r };
+        # Perl gives them only to this package.
+        package DB;
+        () = caller($depth);
+        return [@DB::args];
     }
-    return 0;
+    return undef;
 }
+
+my sub is_called_by { return arguments_of(@_) ? 1 : 0 }
 
 # The value of `lunfs attach --vm`.
 my sub occasion {
     return 'incoming' if $ENV{PVE_MIGRATED_FROM};
-    return is_called_by('vm_start_nolock') ? 'start' : 'running';
+    return is_called_by(qw(vm_start_nolock __mountpoint_mount)) ? 'start' : 'running';
 }
 
 # Whether many VMs may have a volume: an ISO image or the disk of a template.
@@ -529,13 +547,17 @@ my sub is_common {
     return $vtype ne 'images' || $is_base;
 }
 
+my sub loop_devices_of {
+    my @list = ('losetup', '--noheadings', '--output', 'NAME', '--associated', $_[0]);
+    return run_or_die(@list) =~ m!^(/dev/loop\d+)!mg;
+}
+
 # A loop device in use is detached at its last close.
 my sub detach_loop_devices {
-    my ($disk) = @_;
-    my $devices = run_or_die('losetup', '--noheadings', '--output', 'NAME', '--associated', $disk);
-    for my $device ($devices =~ m!^(/dev/loop\d+)!mg) {
+    for my $device (loop_devices_of($_[0])) {
         my (undef, $error) = run('losetup', '--detach', $device);
-        warn $error if $error;
+        # It may just have ended by itself.
+        warn $error if $error && any { $_ eq $device } loop_devices_of($_[0]);
     }
 }
 
@@ -547,20 +569,24 @@ my sub names_exiting_process {
     return !readlink("/proc/$pid/exe");
 }
 
-# Prepares a volume for a VM, and returns the output of `lunfs attach`. Dies if another VM has it.
+# Prepares a volume for a guest, and returns the output of `lunfs attach`. Dies if another guest has
+# it. @loop has the options for a loop device on the export.
 my sub attach {
-    my ($class, $scfg, $volname, $format) = @_;
+    my ($class, $scfg, $volname, $format, @loop) = @_;
     assert_available($scfg);
     my $name = name_of($scfg, $volname);
     my $path = $class->filesystem_path($scfg, $volname);
     $format //= ($class->parse_volname($volname))[6] // 'raw';
     # A missing cloud-init image is created at the start, and a link may lead to another storage.
-    return { path => $path } if $format !~ /^(?:raw|qcow2|tpm)\z/;
+    return { path => $path } if $format !~ /^(?:raw|qcow2|vmdk|tpm)\z/;
     my $file = exists_or_die($path) ? realpath($path) : follow($name);
     return { path => $path } if !is_present($file) || !is_mounted($file);
-    my @options = ('--format', $format);
-    push @options, '--vm', occasion() if !is_common($class, $volname) && $volname !~ $AUXILIARY;
-    push @options, '--no-export' if !($scfg->{'lunfs-export'} // 1);
+    # A VMDK may name further files, which would be missing beside an export.
+    my $exports = ($scfg->{'lunfs-export'} // 1) && $format ne 'vmdk';
+    my @options = ('--format', $format =~ s/vmdk/raw/r, $exports ? @loop : '--no-export');
+    my $is_read_only = any { $_ eq '--read-only' } @loop;
+    push @options, '--vm', occasion()
+        if !$is_read_only && !is_common($class, $volname) && $volname !~ $AUXILIARY;
     my $attached;
     retry_while_busy(sub {
         return undef if $attached = eval { lunfs_json('attach', $name, @options) };
@@ -573,21 +599,20 @@ my sub attach {
 
 my sub is_exported { return (mount_of("$EXPORTS$_[0]"))[0] eq 'fuse.lunfs-file' }
 
-# Ends this node's loop devices and export of a file. Dies while a VM has the export open.
+# Ends this node's loop devices and export of a file. Dies while a guest has the export open.
 my sub end_export {
     my ($name, $path) = @_;
     if ($path && -e $path) {
         detach_loop_devices($_) for $path, is_exported($name) ? "$EXPORTS$name" : ();
     }
-    # Each attempt itself waits for clients that are leaving.
-    local $BUSY_ATTEMPTS = ceil($BUSY_ATTEMPTS / 10);
     retry_while_busy(sub {
         return undef if !is_exported($name);
         my (undef, $error) = run('lunfs', 'unexport', "$EXPORTS$name");
         # It may just have ended by itself.
         return undef if !$error || !is_exported($name);
         die $error if $error !~ /end them/;
-        return "'$name' is in use: $error";
+        # Its advice to use force would take the disk from that guest.
+        return "'$name' is in use by a guest on this node\n";
     });
 }
 
@@ -603,8 +628,15 @@ sub type { return 'lunfs' }
 # Sets `shared` for every storage of this type, and so the cluster-wide lock around allocations.
 push @PVE::Storage::Plugin::SHARED_STORAGE, type();
 
-# The web interface preselects qcow2 wherever `storage_info` lists it, whatever the default. All other
-# callers learn that it works. Proxmox VE 8 asks `plugindata`, and 9 `get_formats`.
+# The web interface preselects qcow2 wherever `storage_info` lists it, whatever the default. So it
+# shows raw, and names no format for a move or a clone, which must then give raw too.
+my sub hides_qcow2 {
+    return 1 if is_called_by('storage_info');
+    my (undef, undef, undef, $format) = (arguments_of('resolve_dst_disk_format') // return 0)->@*;
+    return !$format;
+}
+
+# All other callers learn that qcow2 works. Proxmox VE 8 asks `plugindata`, and 9 `get_formats`.
 sub get_formats {
     my ($class, $scfg, $storeid) = @_;
     my $default = $scfg->{format} // 'raw';
@@ -615,7 +647,7 @@ sub plugindata {
     my %content = map { $_ => 1 } qw(images rootdir vztmpl iso backup snippets import none);
     return {
         content => [\%content, { images => 1, rootdir => 1 }],
-        format => [{ raw => 1, is_called_by('storage_info') ? () : (qcow2 => 1) }, 'raw'],
+        format => [{ raw => 1, hides_qcow2() ? () : (qcow2 => 1) }, 'raw'],
         'sensitive-properties' => {},
     };
 }
@@ -637,6 +669,20 @@ sub options {
 }
 
 # The storage. The mount belongs to systemd, so there is nothing to deactivate.
+
+# Other nodes wait only 10 s for this lock. So a call that finds a disk busy is repeated from
+# outside, and the slow part of a call follows its end.
+sub cluster_lock_storage {
+    my ($class, @arguments) = @_;
+    my ($result, $lock);
+    retry_while_busy(sub {
+        local $LOCK = $lock = {};
+        return undef if eval { $result = $class->SUPER::cluster_lock_storage(@arguments); 1 };
+        return $lock->{is_busy} ? $@ : die $@;
+    });
+    $lock->{afterwards}->() if $lock->{afterwards};
+    return $result;
+}
 
 # The directories of a pool are created by lunfs, which keeps them alike on all members.
 my sub activate_pool {
@@ -753,8 +799,8 @@ sub list_images {
     for my $volname (images_in($tree, $only)) {
         my ($size, $format, $used, $parent, $ctime) = inspect($tree, $volname, sub {
             my $path = -l $_[0] ? follow($_[0]) // return : $_[0];
-            return PVE::Storage::Plugin::file_size_info($path, undef, 'qcow2')
-                if $volname !~ /raw\z/;
+            return PVE::Storage::Plugin::file_size_info($path, undef, "$1")
+                if $volname =~ /\.(qcow2|vmdk)\z/;
             my $disks = $path eq $_[0] ? \%disks : disks_in(dirname($path));
             return describe_raw($path, $disks->{$path});
         });
@@ -805,6 +851,8 @@ sub list_volumes {
 
 sub volume_has_feature {
     my ($class, $scfg, $feature, $storeid, $volname, $snap, $running, @more) = @_;
+    # Proxmox VE asks before it clones a snapshot, and then generates a new image.
+    return 1 if $feature eq 'copy' && $volname =~ m!/vm-\d+-cloudinit\.!;
     disk_path($class, $scfg, $volname) // return $class->SUPER::volume_has_feature(
         $scfg, $feature, $storeid, $volname, $snap, $running, @more,
     );
@@ -874,8 +922,8 @@ sub prune_backups {
 # options of `pool place`.
 my sub prepare_image {
     my ($class, $storeid, $scfg, $vmid, $format, $name, @placement) = @_;
-    die "a lunfs storage holds raw and qcow2 images, not '$format'\n"
-        if $format ne 'raw' && $format ne 'qcow2';
+    die "a lunfs storage holds raw, qcow2 and vmdk images, not '$format'\n"
+        if $format !~ /^(?:raw|qcow2|vmdk)\z/;
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid, $format, 1);
     my ($volname) = "$vmid/$name" =~ m!^(\d+/\w[\w.+=-]*\.\Q$format\E)\z!a
         or die "invalid name '$name' for a $format image of guest '$vmid'\n";
@@ -887,11 +935,28 @@ my sub prepare_image {
     return ($volname, $path);
 }
 
+# Replaces a new thin disk, which has kept its name, with an allocated one. The name of a view
+# hides that meanwhile, and lets it go with the disk after a crash.
+my sub preallocate {
+    my ($path, $bytes, $allocation) = @_;
+    my $new = view_prefix($path) . 'allocating';
+    my (undef, $error) =
+        run('lunfs', 'disk', 'create', $new, '--size', $bytes, '--format', $allocation);
+    if ($error) {
+        unlink($path) && rmdir(dirname($path));
+        die $error;
+    }
+    chmod((stat($path))[2] & 07777, $new) && rename($new, $path)
+        or die "cannot replace '$path': $!\n";
+    sync_path(dirname($path));
+}
+
 sub alloc_image {
     my ($class, $storeid, $scfg, $vmid, $format, $name, $kib) = @_;
     assert_available($scfg);
-    $kib = number(sprintf('%.0f', ceil($kib)));
-    my @placement = ('--size', "${kib}K");
+    # A disk with an odd number of sectors has a fraction.
+    my $bytes = number(sprintf('%.0f', ceil($kib * 2) * 512));
+    my @placement = ('--size', $bytes);
     # The import of an OVA renames a file from there to the new image.
     push @placement, '--beside', directory_of($scfg, 'images') . "/$vmid/tmp_$$\_$vmid"
         if is_called_by('extract_disk_from_import_file');
@@ -899,14 +964,17 @@ sub alloc_image {
         prepare_image($class, $storeid, $scfg, $vmid, $format, $name, @placement);
     if ($format ne 'raw' || $volname =~ $AUXILIARY) {
         my $there = confined_to($scfg, dirname(dirname($path)));
-        $class->SUPER::alloc_image($storeid, $there, $vmid, $format, basename($path), $kib);
+        $class->SUPER::alloc_image($storeid, $there, $vmid, $format, basename($path), $bytes / 1024);
         sync_path($path);
     } else {
-        my $allocation = $ALLOCATION{ $scfg->{preallocation} // '' } // 'thin';
-        eval { lunfs('disk', 'create', $path, '--size', "${kib}K", '--format', $allocation) };
-        if (my $error = $@) {
+        my (undef, $error) = run('lunfs', 'disk', 'create', $path, '--size', $bytes);
+        if ($error) {
             rmdir(dirname($path));
             die $error;
+        }
+        if (my $allocation = $ALLOCATION{ $scfg->{preallocation} // '' }) {
+            my $allocate = sub { preallocate($path, $bytes, $allocation) };
+            $LOCK ? ($LOCK->{afterwards} = $allocate) : $allocate->();
         }
     }
     sync_path(dirname($path));
@@ -914,8 +982,8 @@ sub alloc_image {
 }
 
 # Clones of a disk do not depend on it, so deleting a template needs no check for them.
-sub free_image {
-    my ($class, $storeid, $scfg, $volname, $is_base, $format) = @_;
+my sub delete_volume {
+    my ($class, $storeid, $scfg, $volname) = @_;
     my ($name, $disk) = (name_of($scfg, $volname), disk_path($class, $scfg, $volname));
     my ($path, @paths) = ($disk // file_of($class, $scfg, $volname), paths_of($name));
     my $is_image = ($class->parse_volname($volname))[0] eq 'images';
@@ -940,7 +1008,39 @@ sub free_image {
     die "'$name' has just moved; try again\n" if !$disk && is_present(locate($name, 1));
     delete_notes_and_log($scfg, $volname) if $volname =~ m!^backup/!;
     rmdir(dirname($_)) for $is_image ? @paths : ();
-    return undef;
+}
+
+# Returns false, and changes nothing, while a backup or a transfer reads the disk.
+my sub delete_unless_read {
+    return 1 if eval { delete_volume(@_); 1 };
+    return $@ =~ /reads a snapshot/ ? 0 : die $@;
+}
+
+# Tells a disk from a later one of its name. Empty if it is gone.
+my sub identity_of {
+    my $disk = disk_path(@_) // return '';
+    return (stat($disk))[1] . lunfs_json('disk', 'info', $disk)->{serial};
+}
+
+# Proxmox VE forgets the volume even if this fails. So a disk that is being read is left to the
+# returned function, which runs as a task, outside the lock.
+sub free_image {
+    my ($class, $storeid, $scfg, $volname) = @_;
+    return undef if delete_unless_read($class, $storeid, $scfg, $volname);
+    my $identity = identity_of($class, $scfg, $volname);
+    my $attempt = sub {
+        return identity_of($class, $scfg, $volname) ne $identity
+            || delete_unless_read($class, $storeid, $scfg, $volname);
+    };
+    return sub {
+        print "'$storeid:$volname' is deleted when the backup or transfer that reads it ends\n";
+        my $deadline = clock_gettime(CLOCK_MONOTONIC) + $READER_SECONDS;
+        until ($class->cluster_lock_storage($storeid, $scfg->{shared}, undef, $attempt)) {
+            die "'$storeid:$volname' is still being read, and stays\n"
+                if clock_gettime(CLOCK_MONOTONIC) >= $deadline;
+            sleep(3);
+        }
+    };
 }
 
 # Returns the new volume name. The caller holds the storage's lock, so the new name stays unused.
@@ -1053,8 +1153,9 @@ sub deactivate_volume {
         return 1 if is_common($class, $volname);
         # The export ends even if its member is down.
         my ($name, $path) = (name_of($scfg, $volname), eval { file_of($class, $scfg, $volname) });
-        # An export that is still open ends by itself later.
-        eval { end_export($name, $path); 1 } or warn $@;
+        # An export that is still open, as by another guest, ends by itself later.
+        local $BUSY_SECONDS = 0;
+        eval { end_export($name, $path); 1 } or $@ =~ /is in use by a guest/ or warn $@;
         # Otherwise an announcement ends by itself, too.
         run('lunfs', 'detach', $name) if $path && is_mounted($path);
         return 1;
@@ -1067,28 +1168,6 @@ sub deactivate_volume {
     return 1;
 }
 
-# Prints a new loop device for a file. Unlike losetup it stays, since an export outlives its daemon
-# only for a process that runs. After two minutes, the device ends with its last user.
-my $HOLD_LOOP_DEVICE = <<'END';
-    my ($GET_FREE, $SET_FD, $CLR_FD, $name) = (0x4C82, 0x4C00, 0x4C01);
-    exit if fork() // die "cannot fork: $!\n";
-    POSIX::setsid() && chdir('/');
-    for my $left (reverse 0 .. 9) {
-        open(my $file, '+<', $ARGV[0]) && open(my $all, '<', '/dev/loop-control') or die "$!\n";
-        $name = 'loop' . int(ioctl($all, $GET_FREE, 0) // die "$!\n");
-        open(my $device, '+<', "/dev/$name") or die "$!\n";
-        ioctl($device, $SET_FD, fileno($file)) ? last : $left || die "$!\n";
-    }
-    my $use = sub { open(my $it, '<', "/sys/block/$name/diskseq"); scalar(<$it>) };
-    my $ours = $use->();
-    print "/dev/$name\n";
-    open($_, '+<', '/dev/null') for *STDIN, *STDOUT, *STDERR;
-    for (my $seconds = 0; $ours && $use->() eq $ours; $seconds += sleep(1)) {
-        $seconds == 120 && open(my $device, '<', "/dev/$name") or next;
-        ioctl($device, $CLR_FD, 0);
-    }
-END
-
 # Whether swtpm's header has no offset for the permanent state.
 my sub is_blank_tpm {
     my ($path) = @_;
@@ -1097,10 +1176,7 @@ my sub is_blank_tpm {
     return $header !~ /^nilmptws.{4}(?!\0{4})/s;
 }
 
-my sub loop_device_by {
-    run_or_die(@_) =~ m!^(/dev/loop\d+)$! or die "there is no loop device for '$_[-1]'\n";
-    return "$1";
-}
+my sub untainted_device { return $_[0] =~ m!^(/dev/loop\d+)$! ? "$1" : die "no loop device\n" }
 
 # swtpm maps its state into memory, which a disk allows through an export or a loop device.
 my sub attach_tpm {
@@ -1112,14 +1188,28 @@ my sub attach_tpm {
     my $is_new = occasion() ne 'incoming' && is_blank_tpm($file);
     # A loop device does not grow.
     truncate($file, $TPM_BYTES) if ($is_new || $disk) && (-s $file || 0) < $TPM_BYTES;
-    my ($path, $is_announced) = attach($class, $scfg, $volname, 'tpm')->@{qw(path announced)};
     # swtpm_setup would delete a regular file.
-    return loop_device_by('perl', '-MPOSIX ()', '-e', $HOLD_LOOP_DEVICE, $path)
-        if $is_new && $path ne $file;
-    return $path if !$disk || $path ne $file;
+    my $attached = attach($class, $scfg, $volname, 'tpm', $is_new ? '--loop' : ());
+    return untainted_device($attached->{device}) if $attached->{device};
+    return $attached->{path} if !$disk || $attached->{path} ne $file;
     # A daemon of 0.4.0 cannot take it from the source of a migration.
-    lunfs_when_unused('disk', 'share', $disk) if !$is_announced;
-    return loop_device_by('losetup', '--find', '--show', $disk);
+    lunfs_when_unused('disk', 'share', $disk) if !$attached->{announced};
+    return untainted_device(run_or_die('losetup', '--find', '--show', $disk));
+}
+
+# pve-container mounts the loop device that the returned path has, or else attaches one itself. A
+# second device on the other path would give the file system a second cache.
+my sub attach_container {
+    my ($class, $scfg, $volname, $file) = @_;
+    my ($mount_point, $root) = (arguments_of('__mountpoint_mount') // [])->@*;
+    my $name = name_of($scfg, $volname);
+    my @export = is_exported($name) ? "$EXPORTS$name" : ();
+    # One that was never mounted would keep e2fsck out.
+    detach_loop_devices($_) for $mount_point ? () : @export;
+    my $attached = first { my @devices = loop_devices_of($_) } @export, $file;
+    return $attached // $file if $attached || !$root || !($scfg->{'lunfs-export'} // 1);
+    my @read_only = $mount_point->{ro} || is_common($class, $volname) ? '--read-only' : ();
+    return attach($class, $scfg, $volname, 'raw', '--loop', @read_only)->{path};
 }
 
 sub map_volume {
@@ -1127,7 +1217,9 @@ sub map_volume {
     my $disk = disk_path($class, $scfg, $volname);
     create_view($disk, $snap) if $disk && $snap;
     return attach_tpm($class, $scfg, $volname, $disk) if !$snap && is_called_by('start_swtpm');
-    return scalar($class->filesystem_path($scfg, $volname, $snap));
+    my $path = $class->filesystem_path($scfg, $volname, $snap);
+    return $path if $snap || !is_raw_image($class, $volname) || !is_present($path);
+    return attach_container($class, $scfg, $volname, $path);
 }
 
 sub unmap_volume {

@@ -5,6 +5,7 @@ mod attached;
 mod backup;
 mod busy;
 mod commands;
+mod containers;
 mod deleted;
 mod direct;
 mod disks;

@@ -31,3 +31,18 @@ fn the_plugin_starts_and_migrates_vms() {
 fn the_plugin_follows_moves_and_serves_a_pool() {
     run_part("moves");
 }
+
+#[test_needs(fuse, qemu)]
+fn the_plugin_does_what_a_directory_storage_does() {
+    run_part("callers");
+}
+
+#[test_needs(fuse, loop_device)]
+fn the_plugin_gives_containers_their_disks() {
+    run_part("containers");
+}
+
+#[test_needs(fuse, qemu, linux_6_9)]
+fn a_backup_through_qemu_outlives_a_daemon() {
+    run_part("backups");
+}

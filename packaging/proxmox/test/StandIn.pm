@@ -1,10 +1,13 @@
 # The least of Proxmox VE that the plugin needs for images, so that its tests run anywhere.
-# It has no locks and no configuration file, and only allocates qcow2.
+# It has no configuration file, and its lock of a storage only shows as $StandIn::LOCKS.
 
 package StandIn;
 
 use strict;
 use warnings;
+
+# How often the lock of a storage was taken, and whether it is held.
+our ($LOCKS, $IS_LOCKED) = (0, 0);
 
 $INC{$_} = __FILE__ for qw(PVE/Tools.pm PVE/Storage.pm PVE/Storage/DirPlugin.pm);
 
@@ -32,8 +35,14 @@ package PVE::Tools {
         my $status = $?;
         seek($errors, 0, 0);
         $options{errfunc}->(s/\n\z//r) for <$errors>;
+        my $why = $status & 127 ? 'got signal ' . ($status & 127) : 'exit code ' . ($status >> 8);
+        die "command '@$command' failed: $why\n" if $status && !$options{noerr};
         return $status;
     }
+}
+
+package PVE::Storage::Plugin {
+    sub file_size_info { return (-s $_[0], $_[2], -s $_[0], undef, 0) }
 }
 
 package PVE::Storage::DirPlugin {
@@ -77,6 +86,12 @@ package PVE::Storage::DirPlugin {
         system('qemu-img', 'create', '-q', '-f', $format, $path, "${kib}K") == 0 or die "failed\n";
     }
 
+    sub cluster_lock_storage {
+        my ($class, $storeid, $shared, $timeout, $work) = @_;
+        local $StandIn::IS_LOCKED = ++$StandIn::LOCKS;
+        return $work->();
+    }
+
     sub get_volume_attribute { return undef }
 
     sub list_volumes {
@@ -112,8 +127,6 @@ package PVE::Storage {
         qemu_blockdev_options => 'qemu_blockdev_options c s v 0 1',
         map_volume => 'map_volume s c v 0',
         unmap_volume => 'unmap_volume s c v 0',
-        vdisk_free => 'free_image s c v',
-        rename_volume => 'rename_volume c s v 0 1',
         volume_resize => 'volume_resize c s v 0 1 2',
         volume_snapshot_needs_fsfreeze => 'volume_snapshot_needs_fsfreeze',
         map({ $_ => "$_ c s v 0 1 2" } qw(volume_export_formats volume_import_formats)),
@@ -129,7 +142,12 @@ package PVE::Storage {
         return $plugin->$method(map { /\d/ ? $more[$_] : $values{$_} } @order);
     }
 
-    my sub volid_of { return ($_[2] =~ s/:.*//r) . ':' . call(@_) }
+    my sub locked {
+        my @call = @_;
+        return $plugin->cluster_lock_storage($_[2] =~ s/:.*//r, 1, undef, sub { call(@call) });
+    }
+
+    my sub volid_of { return ($_[2] =~ s/:.*//r) . ':' . locked(@_) }
 
     for my $function (keys %methods) {
         no strict 'refs';
@@ -148,6 +166,13 @@ package PVE::Storage {
         return \%info;
     }
 
+    sub resolve_format_hint {
+        my $formats = $plugin->get_formats($_[0]{ids}{ $_[1] });
+        return $formats->{valid}{ $_[2] } ? $_[2] : $formats->{default};
+    }
+
+    sub vdisk_free { (locked('free_image s c v', @_) // return)->() }
+    sub rename_volume { locked('rename_volume c s v 0 1', @_) }
     sub activate_storage { call('activate_storage s c', @_) }
     sub vdisk_alloc { volid_of('alloc_image s c 0 1 2 3', @_) }
     sub vdisk_clone { volid_of('clone_image c s v 0 1', @_) }

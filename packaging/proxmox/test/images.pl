@@ -71,14 +71,6 @@ subtest 'raw images are disks' => sub {
     ok(!-e "$mount_b/images/$_", 'no directory is left') for 100, 101;
 };
 
-subtest 'preallocation reserves space' => sub {
-    local $cfg->{ids}{n1}{preallocation} = 'falloc';
-    my $volid = pve('vdisk_alloc', 'n1', 100, 'raw', undef, 1023.5);
-    my ($size, undef, $used) = pve('volume_size_info', $volid);
-    ok($size == $MIB && $used >= $MIB, 'rounded up and allocated');
-    pve('vdisk_free', $volid);
-};
-
 subtest 'VM state and cloud-init volumes are plain files' => sub {
     for my $volid (alloc(100, 'vm-100-cloudinit.raw'), alloc(100, 'vm-100-state-one.raw')) {
         is_deeply(lunfs('disk', 'list', "$mount_a/images")->{disks}, [], 'no disk');

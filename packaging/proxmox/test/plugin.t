@@ -1,6 +1,6 @@
 # Runs the plugin's calls through PVE::Storage, against two mounts of one empty volume:
 #
-#     LUNFS=/usr/bin/lunfs perl -T plugin.t MOUNT_A MOUNT_B [images] [moves] [vms]
+#     LUNFS=/usr/bin/lunfs perl -T plugin.t MOUNT_A MOUNT_B [PART]...
 #
 # Each part is a file beside this one; all run by default. LUNFS_PVE_MODULES names the directories
 # with Proxmox VE's modules, separated by colons; without it, StandIn.pm replaces them.
@@ -125,14 +125,14 @@ my ($major, $minor) = contents('/proc/sys/kernel/osrelease') =~ /(\d+)\.(\d+)/;
 our $has_exports = ($major <=> 6 || $minor <=> 9) >= 0;
 
 # A loaded machine may release a disk late. Calls that must be refused need not wait for that.
-$PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1000;
+$PVE::Storage::Custom::LunfsPlugin::BUSY_SECONDS = 100;
 
 sub refused_at_once {
-    local $PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1;
+    local $PVE::Storage::Custom::LunfsPlugin::BUSY_SECONDS = 0;
     refused(@_);
 }
 
-for my $part (@parts ? @parts : qw(images moves vms)) {
+for my $part (@parts ? @parts : qw(images callers containers backups moves vms)) {
     require "$here/" . trusted($part) . '.pl';
 }
 is_deeply(volids('n1'), [], 'no test has left an image');

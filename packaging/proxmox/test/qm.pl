@@ -1,8 +1,9 @@
 # Calls the plugin as qemu-server does, for `cargo xtask prove proxmox`:
 #
-#     perl qm.pl MOUNT VMID VARIANT create|start|stop|snapshot [SOURCE_NODE|SNAPSHOT]
+#     perl qm.pl MOUNT VMID VARIANT create|configure|start|stop|snapshot|destroy [NODE|SNAPSHOT]
 #
-# `start` starts swtpm, and prints QEMU's options for the drives, one to a line.
+# `start` starts swtpm, and prints QEMU's options for the drives, one to a line. The drives are
+# those of the VM's configuration, if this node has one.
 
 use strict;
 use warnings;
@@ -26,6 +27,8 @@ my %volids = (
     ide0 => "ds1:$vmid/vm-$vmid-cloudinit.qcow2",
     ide2 => "ds1:iso/install-$vmid.iso",
 );
+my $config = "/etc/pve/qemu-server/$vmid.conf";
+%volids = PVE::Tools::file_get_contents($config) =~ /^(\w+\d): (ds1:[^,\n]+)/mg if -e $config;
 
 # The plugin warns if it falls back to the mount.
 local $SIG{__WARN__} = sub { print STDERR @_; exit(1) };
@@ -46,11 +49,28 @@ sub fill_medium {
     return run('qemu-io', '--image-opts', '-c', 'write -q -P 7 0 1M', $image);
 }
 
+sub allocate {
+    my ($drive, $kib) = @_;
+    my $name = $volids{$drive} =~ s!.*/!!r;
+    return PVE::Storage::vdisk_alloc($cfg, 'ds1', $vmid, format_of($drive), $name, $kib);
+}
+
+sub configure {
+    my @drives = map { "$_: $volids{$_}" . (/^ide/ ? ',media=cdrom' : '') } sort keys %volids;
+    open(my $file, '>', $config) or die "$config: $!\n";
+    print $file "$_\n" for 'bios: ovmf', @drives;
+    return close($file);
+}
+
+sub destroy {
+    PVE::Storage::vdisk_free($cfg, $_) for grep { !/iso/ } values %volids;
+    return unlink($config);
+}
+
 sub create {
     PVE::Storage::activate_storage($cfg, 'ds1');
-    my %kib = (efidisk0 => $EFI_BYTES >> 10, virtio0 => 128 << 10, tpmstate0 => 4096, ide0 => 4096);
-    PVE::Storage::vdisk_alloc($cfg, 'ds1', $vmid, format_of($_), $volids{$_} =~ s!.*/!!r, $kib{$_})
-        for sort keys %kib;
+    my %kib = (efidisk0 => $EFI_BYTES >> 10, virtio0 => 128 << 10, tpmstate0 => 4096);
+    allocate($_, $kib{$_}) for sort keys %kib;
     run(qw(qemu-img convert -n -O raw /usr/share/OVMF/OVMF_VARS_4M.fd), path_of('efidisk0'));
     run(qw(truncate -s 1026K), path_of('ide2'));
     fill_medium('ide2');
@@ -98,6 +118,7 @@ sub start_swtpm {
 
 sub vm_start_nolock {
     my ($from) = @_;
+    allocate('ide0', 4096) if !-e path_of('ide0');
     fill_medium('ide0') if !$from;
     local $ENV{PVE_MIGRATED_FROM} = $from // '';
     PVE::Storage::activate_volumes($cfg, [values %volids]);
@@ -109,6 +130,8 @@ sub vm_start_nolock {
 
 my %actions = (
     create => \&create,
+    configure => \&configure,
+    destroy => \&destroy,
     start => \&vm_start_nolock,
     stop => sub { PVE::Storage::deactivate_volumes($cfg, [values %volids]) },
     snapshot => sub {

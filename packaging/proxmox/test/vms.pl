@@ -51,7 +51,7 @@ subtest 'a VM runs and migrates on file exports' => sub {
     my $volid = alloc(182);
     my $export = '/run/lunfs-disks' . path_of($volid);
     pve('activate_volumes', [$volid]);
-    is_deeply(exports(), [], 'tools and containers start none');
+    is_deeply(exports(), [], 'tools start none');
     is($_, $export, 'any machine version') for old_attach($volid), attach($volid);
     my $source = start_vm_on($export);
     like(path_of($volid), qr/^\Q$mount_a/, 'tools keep the mount');
@@ -64,8 +64,8 @@ subtest 'a VM runs and migrates on file exports' => sub {
         for ['vdisk_free', $volid], ['rename_volume', $volid, 183],
         ['volume_snapshot_rollback', $volid, 'one'];
     {
-        local $PVE::Storage::Custom::LunfsPlugin::BUSY_ATTEMPTS = 1;
-        local $SIG{__WARN__} = sub { like($_[0], qr/in use/, 'a deactivation only warns') };
+        # It advised `unexport --force`, which would have taken the disk from that VM.
+        local $SIG{__WARN__} = sub { fail("a deactivation warns: $_[0]") };
         pve('deactivate_volumes', [$volid]);
     }
     like($source->('write -P 0x31 1M 4k'), qr/wrote 4096/, 'the VM is undisturbed');

@@ -30,7 +30,7 @@ const STATE: [&str; 6] = [
     "/var/lib/lunfs",
     "/etc/lunfs",
 ];
-const CONFIGURATION: [&str; 1] = ["/run/mount"];
+const CONFIGURATION: [&str; 2] = ["/run/mount", "/etc/pve"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.
 pub fn command(program: impl AsRef<OsStr>) -> Command {

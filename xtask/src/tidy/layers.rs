@@ -112,10 +112,12 @@ const CLI: Layers =
     &[&["name", "help"], &["waiting"], &["transfer", "program"], &["backup"], &["lib"]];
 
 const BACKUP: Layers = &[
-    &["daemons", "env_file", "manifest"],
+    &["daemons", "env_file", "manifest", "pause"],
     &["variables", "source", "monitor"],
+    &["libvirt", "proxmox"],
     &["spellings", "subjects"],
     &["chunks", "settings", "catalogue", "placement"],
+    &["new_vm"],
     &["pin", "damage"],
     &["watch"],
     &["retention"],

@@ -22,8 +22,8 @@ use lunfs_restic::repository::Repository;
 use lunfs_terminal::out::errln;
 
 use crate::manifest::Contents;
-use crate::source;
 use crate::spellings::{self, Fingerprint, JOINS, Joined, POOL};
+use crate::{source, subjects};
 
 /// The host of all backups, whichever machine has made them.
 const HOST: &str = "lunfs";
@@ -396,7 +396,7 @@ impl Catalogue {
     pub fn find(&self, key: &str) -> Result<&Backup> {
         let name = self.name(key);
         if !self.of(&name, None).is_empty() {
-            let here = source::owner_of(&name).map(|owner| series_of(&name, &owner));
+            let here = subjects::owner_of(&name).map(|owner| series_of(&name, &owner));
             return self.last(&name, here.as_deref(), Timestamp::now());
         }
         let has_prefix = |id: Id| key.len() >= 4 && id.to_string().starts_with(key);

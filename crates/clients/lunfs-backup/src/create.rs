@@ -42,11 +42,9 @@ use lunfs_terminal::size::Size;
 use crate::catalogue::{Backup, Catalogue, Place, place, series_of};
 use crate::chunks::{Chunks, Parent};
 use crate::daemons::{Daemons, RESTARTS_MAX};
-use crate::manifest::{
-    DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, map_of, map_path,
-};
+use crate::manifest::{Layout, MANIFEST, Manifest, Proof, Stored, chunk_for, map_of, map_path};
 use crate::settings::Settings;
-use crate::source::{Source, shares_volume};
+use crate::source::{Source, Vm, shares_volume};
 use crate::subjects::{Subject, Subjects};
 use crate::{damage, pin, retention};
 
@@ -122,7 +120,7 @@ pub fn whole(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) 
     let run =
         Run { is_full: true, is_archive: true, mover: &rate.options(), index, lock, catalogue };
     run.back_up(
-        &Source { disks: vec![disk.clone()], paths: vec![disk.shown()], domain: None },
+        &Source { disks: vec![disk.clone()], paths: vec![disk.shown()], vm: None },
         &mut made,
     )?;
     made.id.context("the backup has no ID")
@@ -296,16 +294,15 @@ impl Making<'_> {
             files.insert(decode(&stored.path).into_vec(), node);
             manifest.disks.push(stored);
         }
-        if let Some(domain) = &source.domain {
-            manifest.domain = Some(domain.name.clone());
-            for (stored, named) in manifest.disks.iter_mut().zip(domain.files.clone()) {
+        if let Some(Vm { definition, disks, nvram, .. }) = &source.vm {
+            (manifest.vmid, manifest.nvram) = (definition.vmid, nvram.clone());
+            manifest.domain = definition.vmid.is_none().then(|| definition.name.clone());
+            for (stored, named) in manifest.disks.iter_mut().zip(disks.clone()) {
                 (stored.named, stored.pooled) = (named.named, named.pooled);
             }
-            manifest.nvram = domain.nvram.as_ref().map(|(path, _)| path.clone());
-            let nvram = domain.nvram.iter().map(|(_, bytes)| (NVRAM, &bytes[..]));
-            for (path, bytes) in nvram.chain([(DEFINITION, domain.xml.as_bytes())]) {
-                manifest.files.insert(path.into(), Id::of(bytes));
-                files.insert(path.into(), self.small(bytes)?);
+            for (path, bytes) in &definition.files {
+                manifest.files.insert(path.clone(), Id::of(bytes));
+                files.insert(path.clone().into(), self.small(bytes)?);
             }
         }
         manifest.tags = place(&next).collect();

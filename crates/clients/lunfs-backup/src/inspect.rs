@@ -15,7 +15,7 @@ use lunfs_restic::repository::is_damage;
 use lunfs_terminal::out::{errln, outln};
 
 use crate::catalogue::{Backup, Catalogue};
-use crate::manifest::{Contents, DEFINITION, NVRAM, Stored, map_path};
+use crate::manifest::{Contents, Stored, map_path};
 use crate::settings::Settings;
 use crate::{damage, watch};
 
@@ -112,12 +112,8 @@ pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
 /// Goes on after damage, since the next backup heals only what is known.
 fn read(contents: Contents<'_>, sound: &mut HashSet<Id>) -> Result<()> {
     let manifest = contents.manifest()?;
-    let small =
-        [manifest.domain.as_ref().map(|_| DEFINITION), manifest.nvram.as_ref().map(|_| NVRAM)];
-    let small = small
-        .into_iter()
-        .flatten()
-        .map(|path| contents.file(path, manifest.files.get(path)).map(drop));
+    let small = manifest.small_files().into_iter();
+    let small = small.map(|path| contents.file(path, manifest.files.get(path)).map(drop));
     let disks = manifest
         .disks
         .iter()

@@ -4,10 +4,12 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `daemons`, `env_file`, `manifest` | restarts; shell syntax; contents |
+//! | `daemons`, `env_file`, `manifest`, `pause` | restarts; shell syntax; contents; freezing |
 //! | `variables`, `source`, `monitor` | repositories; disks; findings |
+//! | `libvirt`, `proxmox` | the disks and the definition of a VM |
 //! | `spellings`, `subjects` | the series of one disk in a pool; what a run works on |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
+//! | `new_vm` | a restored VM of Proxmox VE |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |
 //! | `retention` | removing old backups |
@@ -24,11 +26,15 @@ mod daemons;
 mod damage;
 mod env_file;
 mod inspect;
+mod libvirt;
 mod manifest;
 mod mend;
 mod monitor;
+mod new_vm;
+mod pause;
 mod pin;
 mod placement;
+mod proxmox;
 mod replicate;
 mod restore;
 mod retention;

@@ -4,7 +4,7 @@
 //! read alone. restic repairs a file by leaving out its lost blobs, which shifts all later ones. So
 //! a tree is believed only as far as the manifest confirms it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, ensure};
@@ -22,6 +22,12 @@ pub const MANIFEST: &str = "/lunfs-backup/manifest.json";
 pub const DEFINITION: &str = "/lunfs-backup/domain.xml";
 /// The UEFI variables of a domain.
 pub const NVRAM: &str = "/lunfs-backup/nvram";
+/// The state of the TPM of a domain.
+pub const TPM: &str = "/lunfs-backup/tpm";
+/// The configuration of a VM of Proxmox VE.
+pub const CONFIG: &str = "/lunfs-backup/qemu-server.conf";
+/// The rules of its firewall.
+pub const FIREWALL: &str = "/lunfs-backup/qemu-server.fw";
 /// `restic restore --sparse` leaves holes only in a file that has a blob of this many zeroes.
 pub const SPARSE: usize = 512 << 10;
 /// The sizes of chunks. A disk has the smallest of which it needs at most `CHUNKS_MAX`.
@@ -40,14 +46,44 @@ pub struct Manifest {
     pub is_frozen: bool,
     /// The name of its domain.
     pub domain: Option<String>,
+    /// The ID of its VM of Proxmox VE.
+    pub vmid: Option<u32>,
     /// Where the UEFI variables were.
     pub nvram: Option<String>,
     /// Its disks.
     pub disks: Vec<Stored>,
-    /// The hashes of the definition and the UEFI variables, by path. 0.4.0 stores none.
+    /// The hashes of the files that define its VM, by path. 0.4.0 stores none.
     pub files: BTreeMap<String, Id>,
     /// The tags for a new pin. 0.4.0 stores none.
     pub tags: Vec<String>,
+}
+
+impl Manifest {
+    /// The paths of the files that define its VM.
+    pub fn small_files(&self) -> BTreeSet<&str> {
+        let unhashed = [(&self.domain, DEFINITION), (&self.nvram, NVRAM)];
+        let unhashed = unhashed.into_iter().filter_map(|(has, path)| has.as_ref().map(|_| path));
+        self.files.keys().map(String::as_str).chain(unhashed).collect()
+    }
+}
+
+/// What a VM has besides its disks.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Definition {
+    /// The name of a domain, or the ID of a VM of Proxmox VE.
+    pub name: String,
+    /// That ID.
+    pub vmid: Option<u32>,
+    /// The contents of its files, by their paths in a backup.
+    pub files: BTreeMap<String, Vec<u8>>,
+}
+
+impl Definition {
+    /// One of its files as text, if it has that.
+    pub fn text(&self, path: &str) -> Result<Option<&str>> {
+        let text = self.files.get(path).map(|bytes| std::str::from_utf8(bytes));
+        text.transpose().with_context(|| format!("{path} is not in UTF-8"))
+    }
 }
 
 /// A disk in a backup.
@@ -64,7 +100,8 @@ pub struct Stored {
     pub serial: String,
     /// It holds a guest's bytes, whatever they resemble.
     pub is_raw: bool,
-    /// Its path in the definition of its domain; none if that names it otherwise.
+    /// Its path in the definition of its domain, unless that names it otherwise. In a VM of
+    /// Proxmox VE, the key of its drive.
     pub named: Option<String>,
     /// The MiB that its guest reads while it boots.
     pub boot_trace: Vec<u32>,

@@ -2,18 +2,22 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_client::disk::Disk;
-use lunfs_ha::definition::{Layer, Place, Xml};
+use lunfs_ha::definition::{Layer, Place, TPM_STATES, TpmState, Xml};
 use lunfs_pool::{resolve, series};
+use lunfs_restic::id::Id;
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
+use lunfs_vm::proxmox::cluster::Storage;
+use lunfs_vm::proxmox::existing::{Config, VmCopy};
 
-use crate::manifest::{Manifest, Stored};
+use crate::manifest::{CONFIG, DEFINITION, Definition, FIREWALL, Manifest, NVRAM, Stored, TPM};
+use crate::proxmox;
 
 fn old(disk: &Stored) -> PathBuf {
     decode(&disk.path).into()
@@ -36,12 +40,8 @@ pub fn prepared(path: &Path, size: u64) -> Result<Disk> {
     Disk::named(path)
 }
 
-/// The disks that `files` selects, with their new names.
-pub fn targets<'m>(
-    manifest: &'m Manifest,
-    files: &[PathBuf],
-    to: Option<&Path>,
-) -> Result<Vec<(&'m Stored, Disk)>> {
+/// The disks that `files` selects, or else all.
+pub fn selected<'m>(manifest: &'m Manifest, files: &[PathBuf]) -> Result<Vec<&'m Stored>> {
     let is_named = |disk: &Stored, file: &PathBuf| {
         old(disk).ends_with(file) || series::is_same(&encode(resolve::name(file)), &disk.path)
     };
@@ -51,7 +51,16 @@ pub fn targets<'m>(
     }
     let is_wanted =
         |disk: &&Stored| files.is_empty() || files.iter().any(|file| is_named(disk, file));
-    let wanted = Vec::from_iter(manifest.disks.iter().filter(is_wanted));
+    Ok(manifest.disks.iter().filter(is_wanted).collect())
+}
+
+/// The disks that `files` selects, with their new names.
+pub fn targets<'m>(
+    manifest: &'m Manifest,
+    files: &[PathBuf],
+    to: Option<&Path>,
+) -> Result<Vec<(&'m Stored, Disk)>> {
+    let wanted = selected(manifest, files)?;
     let is_dir = |to: &Path| {
         series::real(to).is_ok_and(|real| real.is_dir())
             || wanted.len() > 1
@@ -78,35 +87,120 @@ fn names(layer: &Layer<'_>, disk: &Stored) -> bool {
     }
 }
 
-/// Writes the definition and the UEFI variables beside the first disk, with the new paths. Returns
-/// the path of the former.
-pub fn define(
-    name: &str,
-    [xml, nvram]: [Option<Vec<u8>>; 2],
-    targets: &[(&Stored, &Disk)],
-    write: fn(&str, &[u8]) -> Result<()>,
-) -> Result<Option<String>> {
-    let (_, first) = targets[0];
-    let beside = |end| first.sibling(format!("{}.{end}", name.replace('/', "_"))).shown();
-    nvram.iter().try_for_each(|bytes| write(&beside("nvram"), bytes))?;
-    let Some(xml) = xml.map(String::from_utf8).transpose()? else { return Ok(None) };
-    let (xml, mut edits) = (Xml::parse(&xml)?, Vec::new());
-    let mut point = |is_wanted: &dyn Fn(&Layer<'_>) -> bool, new: String| {
-        if !xml.layers().any(|layer| is_wanted(&layer)) {
-            errln!("the definition does not name {new}: add it, or export it at its socket");
+/// The files of a VM that are written beside its first disk.
+pub struct Beside<'a> {
+    /// What they hold.
+    pub definition: &'a Definition,
+    /// Their name, without its extension.
+    pub stem: &'a str,
+    /// Each disk as the definition names it, and the disk that takes its place.
+    pub disks: &'a [(&'a Stored, &'a Disk)],
+    /// Names this state of the disks.
+    pub version: &'a str,
+    /// [`write_new`] or [`replace`].
+    pub write: fn(&str, &[u8]) -> Result<()>,
+}
+
+impl Beside<'_> {
+    /// Writes them, with the new paths. Returns the path of the definition.
+    pub fn write_all(&self) -> Result<Option<String>> {
+        match self.definition.vmid {
+            Some(vmid) => self.write_config(vmid),
+            None => self.write_domain(),
         }
-        for layer in xml.layers().filter(is_wanted) {
-            let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
-            edits.extend(layer.set_path(&format!("{export}{new}")));
+    }
+
+    /// The path of the file with this extension.
+    pub fn path(&self, extension: &str) -> String {
+        let (_, first) = self.disks[0];
+        first.sibling(format!("{}.{extension}", self.stem.replace('/', "_"))).shown()
+    }
+
+    /// Writes one of the files if the VM has it, and returns whether it has.
+    fn copy(&self, file: &str, to: &str) -> Result<bool> {
+        let bytes = self.definition.files.get(file);
+        bytes.map_or(Ok(false), |bytes| (self.write)(to, bytes).map(|()| true))
+    }
+
+    fn write_domain(&self) -> Result<Option<String>> {
+        let xml = self.definition.text(DEFINITION)?.map(Xml::parse).transpose()?;
+        let (nvram, tpm) = (self.path("nvram"), self.path("tpm"));
+        let state = xml.as_ref().and_then(Xml::tpm_state);
+        let has_nvram = self.copy(NVRAM, &nvram)?;
+        let has_tpm = match state {
+            Some(TpmState::InDirectory(name)) if self.definition.files.contains_key(TPM) => {
+                fs::create_dir_all(decode(&tpm))?;
+                self.copy(TPM, &format!("{tpm}/{name}"))?
+            }
+            _ => self.copy(TPM, &tpm)?,
+        };
+        let (Some(xml), mut edits) = (&xml, Vec::new()) else { return Ok(None) };
+        let mut point = |is_wanted: &dyn Fn(&Layer<'_>) -> bool, new: String| {
+            if !xml.layers().any(|layer| is_wanted(&layer)) {
+                errln!("the definition does not name {new}: add it, or export it at its socket");
+            }
+            for layer in xml.layers().filter(is_wanted) {
+                let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
+                edits.extend(layer.set_path(&format!("{export}{new}")));
+            }
+        };
+        for (old, new) in self.disks {
+            point(&|layer| names(layer, old), new.shown());
         }
-    };
-    for (old, new) in targets {
-        point(&|layer| names(layer, old), new.shown());
+        if has_nvram {
+            point(&|layer| layer.node.has_tag_name("nvram"), nvram);
+        }
+        if has_tpm && !matches!(state, Some(TpmState::Local(_))) {
+            point(&|layer| layer.node.has_tag_name("backend"), tpm);
+        }
+        let path = self.path("xml");
+        (self.write)(&path, xml.edited(edits).as_bytes()).map(|()| Some(path))
     }
-    if nvram.is_some() {
-        point(&|layer| layer.node.has_tag_name("nvram"), beside("nvram"));
+
+    /// A disk that no storage of this machine has is named by its path: its old volume ID might
+    /// be the original.
+    fn write_config(&self, vmid: u32) -> Result<Option<String>> {
+        self.copy(FIREWALL, &self.path("fw"))?;
+        let Some(text) = self.definition.text(CONFIG)? else { return Ok(None) };
+        let storages = proxmox::storages()?;
+        let volume_of = |path: String| {
+            let name = Vec::from_iter(path.rsplitn(3, '/'));
+            let [file, owner, _] = name[..] else { return path };
+            let on = |storage: &Storage| {
+                let volume = format!("{}:{owner}/{file}", storage.id);
+                series::is_same(&encode(storage.file_of(&volume)?), &path).then_some(volume)
+            };
+            storages.iter().find_map(on).unwrap_or(path)
+        };
+        let named =
+            |(old, new): &(&Stored, &Disk)| Some((old.named.clone()?, volume_of(new.shown())));
+        let (volumes, path) = (&self.disks.iter().filter_map(named).collect(), self.path("conf"));
+        // A restore that is resumed must write the same bytes.
+        let generation = generation(Id::of(format!("{}{path}", self.version).as_bytes()));
+        let text = Config(text).of_copy(&VmCopy { vmid, volumes, generation });
+        (self.write)(&path, text.as_bytes()).map(|()| Some(path))
     }
-    write(&beside("xml"), xml.edited(edits).as_bytes()).map(|()| Some(beside("xml")))
+}
+
+/// The generation ID of a VM, from a hash.
+pub fn generation(Id(hash): Id) -> u128 {
+    u128::from_be_bytes(std::array::from_fn(|index| hash[index]))
+}
+
+/// Gives libvirt the state of a domain's TPM, which is also in the file `copy`, unless it has one.
+pub fn install_tpm(definition: &Definition, copy: &str) -> Result<()> {
+    let xml = definition.text(DEFINITION)?.map(Xml::parse).transpose()?;
+    let state = xml.and_then(|xml| xml.tpm_state()).zip(definition.files.get(TPM));
+    let Some((TpmState::Local(path), bytes)) = state else { return Ok(()) };
+    let (file, has_libvirt) = (Path::new(&path), Path::new(TPM_STATES).with_file_name("").exists());
+    if has_libvirt && !file.try_exists()? {
+        fs::DirBuilder::new().recursive(true).mode(0o711).create(file.with_file_name(""))?;
+        return replace(&path, bytes);
+    }
+    if !has_libvirt || fs::read(file)? != *bytes {
+        errln!("the TPM has its state of the backup only after `install -Dm 600 {copy} {path}`");
+    }
+    Ok(())
 }
 
 /// Writes a file, or completes what an earlier run has left of it.

@@ -4,6 +4,7 @@
 //! only when all are complete. An instant or mounted disk has the backup as its source instead.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
@@ -30,9 +31,12 @@ use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{
-    Contents, DEFINITION, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for, unless_lost,
+    Contents, DEFINITION, Definition, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for,
+    unless_lost,
 };
+use crate::new_vm::NewVm;
 use crate::pin::Pins;
+use crate::placement::Beside;
 use crate::settings::Settings;
 use crate::source::if_disk;
 use crate::{damage, placement, variables};
@@ -55,12 +59,14 @@ pub fn mount(
             no_lock: *no_lock,
             instant: true,
             keep_going: false,
+            vmid: None,
+            storage: None,
         },
         &state,
     )
 }
 
-/// Restores the disks, and the definition of a domain.
+/// Restores the disks, and the definition of a VM.
 pub fn run(settings: &Settings, options: &Options) -> Result<()> {
     restore(settings, options, &SourceState::Filling)
 }
@@ -133,17 +139,35 @@ impl Restore<'_> {
         let is_kept = *state == SourceState::Filling;
         let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
         let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
-        let targets = self.destinations(&manifest)?;
+        let vm = if is_kept { self.definition(&manifest)? } else { None };
+        let new_vm = NewVm::plan(vm.as_ref(), options, self.backup.id)?;
+        let targets = self.destinations(match &new_vm {
+            Some(new_vm) => new_vm.targets(&manifest)?,
+            None => placement::targets(&manifest, &options.file, options.to.as_deref())?,
+        })?;
         if is_kept {
             self.warn_of_space(&targets)?;
         }
-        let define = || if is_kept { self.domain(&manifest, &targets) } else { Ok(None) };
-        let definition = if options.instant {
-            let pins = pins(settings, self.contents.index.repository, lock, options.rate.limit)?;
-            self.attach_all(&pins, &targets, state, define)?
-        } else {
-            self.copy_all(&targets, define)?
+        let pairs = Vec::from_iter(targets.iter().map(|target| (target.stored, &target.new)));
+        new_vm.iter().try_for_each(|new_vm| new_vm.reserve(&pairs))?;
+        let define = || match (&vm, &new_vm) {
+            (Some(vm), None) => self.define_beside(vm, &pairs),
+            _ => Ok(None),
         };
+        let beside = if options.instant {
+            let pins = pins(settings, self.contents.index.repository, lock, options.rate.limit);
+            pins.and_then(|pins| self.attach_all(&pins, &targets, state, define))
+        } else {
+            self.copy_all(&targets, define)
+        };
+        let beside = beside.inspect_err(|_| new_vm.iter().for_each(NewVm::say_unfinished))?;
+        let next = match (&new_vm, &beside, manifest.vmid) {
+            (Some(new_vm), ..) => format!("next: qm start {}", new_vm.vmid),
+            (_, Some(path), Some(_)) => format!("{path} is the configuration for Proxmox VE"),
+            (_, Some(path), None) => format!("next: virsh define {path}"),
+            (None, None, _) => String::new(),
+        };
+        let definition = new_vm.map(|new_vm| new_vm.release()).transpose()?.or(beside);
         let disks: Vec<String> = targets.iter().map(|target| target.new.shown()).collect();
         let mut text: String = targets.iter().map(|target| self.line(target, is_kept)).collect();
         let (id, lost) = (self.backup.id, self.lost.take());
@@ -151,7 +175,7 @@ impl Restore<'_> {
             Some([at, end]) => format!("lost: {} bytes at {at} of {path}, now zeroes\n", end - at),
             None => format!("lost or in doubt: {path}: {why}\n"),
         }));
-        text.extend(definition.iter().map(|path| format!("next: virsh define {path}")));
+        text.push_str(&next);
         settings
             .print(&Restored { id: id.to_string(), disks, definition, lost: lost.clone() }, &text);
         ensure!(lost.is_empty(), Damage(format!("{} parts are lost or in doubt", lost.len())));
@@ -159,14 +183,13 @@ impl Restore<'_> {
     }
 
     /// The selected disks, without those of which `--keep-going` can save nothing.
-    fn destinations<'m>(&self, manifest: &'m Manifest) -> Result<Vec<Destination<'m>>> {
-        let Options { file, to, instant, .. } = self.options;
+    fn destinations<'m>(&self, wanted: Vec<(&'m Stored, Disk)>) -> Result<Vec<Destination<'m>>> {
         let mut targets = Vec::new();
-        for (stored, new) in placement::targets(manifest, file, to.as_deref())? {
+        for (stored, new) in wanted {
             let layout = self.tolerate(&stored.path, None, self.contents.layout(stored))?;
             let Some(layout) = layout else { continue };
             // A pin would not keep the chunks that restic has cut out.
-            if *instant || layout.proof != Proof::Cut {
+            if self.options.instant || layout.proof != Proof::Cut {
                 self.tolerate(&stored.path, None, layout.ensure_whole())?;
             }
             targets.push(Destination { stored, layout, new });
@@ -232,7 +255,7 @@ impl Restore<'_> {
 
     /// Only warns, since a chunk counts as a whole, however little data it has.
     fn warn_of_space(&self, targets: &[Destination<'_>]) -> Result<()> {
-        let mut sums = std::collections::BTreeMap::<_, u64>::new();
+        let mut sums = BTreeMap::<_, u64>::new();
         for Destination { stored, layout, new } in targets {
             let is_thick = stored.traits.as_ref().is_some_and(|traits| traits.is_thick);
             let sum = sums.entry(new.mount.device).or_default();
@@ -426,19 +449,35 @@ impl Restore<'_> {
         })
     }
 
-    /// Restores the definition of a domain, and returns its path.
-    fn domain(&self, manifest: &Manifest, targets: &[Destination<'_>]) -> Result<Option<String>> {
-        let Some(name) = manifest.domain.as_ref().filter(|_| !targets.is_empty()) else {
-            return Ok(None);
-        };
-        if !self.options.file.is_empty() && targets.len() < manifest.disks.len() {
-            errln!("the definition of the domain is restored only with all of its disks");
+    /// Reads what the VM of a backup has besides its disks.
+    fn definition(&self, manifest: &Manifest) -> Result<Option<Definition>> {
+        let name = manifest.domain.clone().or(manifest.vmid.map(|vmid| vmid.to_string()));
+        let files = &self.options.file;
+        let Some(name) = name else { return Ok(None) };
+        if !files.is_empty() && placement::selected(manifest, files)?.len() < manifest.disks.len() {
+            errln!("the definition of the VM is restored only with all of its disks");
             return Ok(None);
         }
-        let file =
-            |path| self.tolerate(path, None, self.contents.file(path, manifest.files.get(path)));
-        let nvram = if manifest.nvram.is_some() { file(NVRAM)? } else { None };
-        let disks = Vec::from_iter(targets.iter().map(|target| (target.stored, &target.new)));
-        placement::define(name, [file(DEFINITION)?, nvram], &disks, placement::write_new)
+        let mut files = BTreeMap::new();
+        for path in manifest.small_files() {
+            let read = self.contents.file(path, manifest.files.get(path));
+            files.extend(self.tolerate(path, None, read)?.map(|bytes| (path.into(), bytes)));
+        }
+        Ok(Some(Definition { name, vmid: manifest.vmid, files }))
+    }
+
+    /// Writes the files of a VM beside its disks, and returns the path of its definition.
+    fn define_beside(
+        &self,
+        definition: &Definition,
+        disks: &[(&Stored, &Disk)],
+    ) -> Result<Option<String>> {
+        if disks.is_empty() {
+            return Ok(None);
+        }
+        let (stem, version) = (&definition.name, &self.backup.id.to_string());
+        let beside = Beside { definition, stem, disks, version, write: placement::write_new };
+        let path = beside.write_all()?;
+        placement::install_tpm(definition, &beside.path("tpm")).map(|()| path)
     }
 }

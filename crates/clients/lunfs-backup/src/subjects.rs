@@ -8,6 +8,7 @@ use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::Selection;
 use lunfs_client::{control, location};
+use lunfs_ha::virsh;
 use lunfs_pool::disks::list;
 use lunfs_pool::expected::{Expectations, Limit};
 use lunfs_pool::resolve::{self, Directory, Target};
@@ -16,22 +17,25 @@ use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use crate::source::{Source, owner_of, running_domains};
+use crate::source::{Source, volume_at};
+use crate::{libvirt, proxmox};
 
 /// Stands for the domains while libvirt does not list them.
 const RUNNING_DOMAINS: &str = "(running domains)";
+/// Stands for the VMs while Proxmox VE does not list them.
+const PROXMOX_VMS: &str = "(VMs of Proxmox VE)";
 
 /// What one backup or one replication holds.
 pub struct Subject {
-    /// Its domain, or the path of its first disk.
+    /// The name of its VM, or the path of its first disk.
     pub name: String,
     contents: Contents,
 }
 
 enum Contents {
     Disks(Vec<PathBuf>),
-    /// The domain of its name, with its UUID if that is known.
-    Domain(Option<String>),
+    /// The VM of its name, with its UUID if that is known.
+    Vm(Option<String>),
     /// It stands for subjects that are unknown for this reason, fails, and so shows in `status`.
     Unknown(String),
 }
@@ -46,6 +50,15 @@ pub struct Subjects {
     target: String,
 }
 
+/// The identity of the volume or the VM that has a backup's name now. `None` also after an error:
+/// the user must then choose among the series of that name.
+pub fn owner_of(name: &str) -> Option<String> {
+    if name.starts_with('/') {
+        return series::owner(name).ok()?.or_else(|| volume_at(name).ok()?);
+    }
+    proxmox::vmid_in(name).map_or_else(|| libvirt::uuid_of(name), proxmox::uuid_of)
+}
+
 impl Subject {
     fn of_disks(disks: Vec<PathBuf>) -> Subject {
         let absolute = |_| location::absolute(&resolve::name(&disks[0]));
@@ -57,7 +70,10 @@ impl Subject {
     pub fn source(&self) -> Result<Source> {
         match &self.contents {
             Contents::Disks(disks) => Source::of_disks(disks),
-            Contents::Domain(_) => Source::of_domain(&self.name),
+            Contents::Vm(_) => match proxmox::vmid_in(&self.name) {
+                Some(vmid) => proxmox::source(vmid),
+                None => libvirt::source(&self.name),
+            },
             Contents::Unknown(why) => Err(anyhow!("{why}")),
         }
     }
@@ -90,17 +106,25 @@ impl Subjects {
         subjects.all.splice(..0, groups.map(|disks| Subject::of_disks(disks.into())));
         let mut names = BTreeSet::new();
         subjects.all.retain(|subject| names.insert(subject.name.clone()));
-        let mut domains = BTreeSet::from_iter(selection.domain.iter().cloned());
-        if selection.running_domains {
-            let running = running_domains().map(|running| domains.extend(running));
-            subjects.add_list(RUNNING_DOMAINS.into(), running.err().map(|why| format!("{why:#}")));
-        }
-        subjects.all.extend(
-            domains
-                .into_iter()
-                .map(|name| Subject { contents: Contents::Domain(owner_of(&name)), name }),
-        );
+        subjects.add_vms(selection);
         subjects
+    }
+
+    fn add_vms(&mut self, selection: &Selection) {
+        let mut names = BTreeSet::from_iter(selection.domain.iter().cloned());
+        let mut vmids = selection.vmid.clone();
+        let is_node = proxmox::is_node();
+        if selection.running_domains && (!is_node || Path::new(virsh::RUNNING).exists()) {
+            let listed = libvirt::running_domains().map(|running| names.extend(running));
+            self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
+        }
+        if selection.all_vms || selection.running_domains && is_node {
+            let listed = proxmox::vms(!selection.all_vms).map(|found| vmids.extend(found));
+            self.add_list(PROXMOX_VMS.into(), listed.err().map(|why| format!("{why:#}")));
+        }
+        names.extend(vmids.into_iter().map(proxmox::name_of));
+        let subject = |name: String| Subject { contents: Contents::Vm(owner_of(&name)), name };
+        self.all.extend(names.into_iter().map(subject));
     }
 
     fn add_list(&mut self, name: String, failure: Option<String>) {
@@ -146,7 +170,7 @@ impl Subjects {
     /// What identifies the expectation of a subject.
     pub fn key(&self, subject: &Subject) -> watchlist::Subject {
         let uuid = match &subject.contents {
-            Contents::Domain(uuid) => uuid.clone().unwrap_or_default(),
+            Contents::Vm(uuid) => uuid.clone().unwrap_or_default(),
             _ => String::new(),
         };
         watchlist::Subject { uuid, ..self.key_of_name(&subject.name) }

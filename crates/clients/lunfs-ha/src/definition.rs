@@ -39,6 +39,20 @@ pub struct Layer<'d> {
     range: Range<usize>,
 }
 
+/// Where libvirt keeps the states of TPMs, by the UUIDs of their domains.
+pub const TPM_STATES: &str = "/var/lib/libvirt/swtpm";
+
+/// Where an emulated TPM has its permanent state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TpmState {
+    /// At this path below [`TPM_STATES`].
+    Local(String),
+    /// Under this name in the directory that its layer names.
+    InDirectory(&'static str),
+    /// In the file that its layer names.
+    File,
+}
+
 /// The first child of this name.
 pub fn child<'d>(node: Node<'d, 'd>, name: &str) -> Option<Node<'d, 'd>> {
     node.children().find(|node| node.has_tag_name(name))
@@ -129,6 +143,23 @@ impl<'x> Xml<'x> {
         self.devices().filter_map(|device| child(device, "target")).any(|target| {
             (target.attribute("name"), target.attribute("state"))
                 == (Some("org.qemu.guest_agent.0"), Some("connected"))
+        })
+    }
+
+    /// Where its TPM has its state, if it has an emulated one.
+    pub fn tpm_state(&self) -> Option<TpmState> {
+        let tpms = self.devices().filter(|device| device.has_tag_name("tpm"));
+        let mut backends = tpms.filter_map(|tpm| child(tpm, "backend"));
+        let backend = backends.find(|backend| backend.attribute("type") == Some("emulator"))?;
+        let (dir, file) = match backend.attribute("version") {
+            Some("1.2") => ("tpm1.2", "tpm-00.permall"),
+            _ => ("tpm2", "tpm2-00.permall"),
+        };
+        let uuid = self.uuid().replace(|c: char| !c.is_ascii_hexdigit() && c != '-', "");
+        Some(match child(backend, "source").and_then(|source| source.attribute("type")) {
+            Some("file") => TpmState::File,
+            Some(_) => TpmState::InDirectory(file),
+            None => TpmState::Local(format!("{TPM_STATES}/{uuid}/{dir}/{file}")),
         })
     }
 

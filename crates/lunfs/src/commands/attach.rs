@@ -6,10 +6,14 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::record;
-use lunfs_api::request::Occasion;
+use lunfs_api::request::{self, Occasion};
+use lunfs_client::location;
 use lunfs_ha::attach::attachment::Content;
 use lunfs_ha::attach::{self, AttachRequest, Attached};
+use lunfs_pool::resolve;
 use lunfs_terminal::out::{self, errln, outln};
+
+use super::loop_holder;
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]
@@ -25,6 +29,13 @@ pub struct Attach {
     /// Give the VM the file on the mount
     #[arg(long)]
     no_export: bool,
+    /// Put a loop device on the export, which survives the daemon like a VM, and print that. Once
+    /// it is mounted, or after two minutes, it ends with its last user
+    #[arg(long = "loop", conflicts_with = "no_export")]
+    has_loop: bool,
+    /// Make that loop device read-only
+    #[arg(long, requires = "has_loop", conflicts_with = "vm")]
+    read_only: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -66,6 +77,8 @@ record! {
         pub warning: Option<String>,
         /// The daemon has taken the announcement of `--vm`, which one of 0.4.0 cannot.
         pub announced: bool,
+        /// The loop device; null without `--loop`, or without an export.
+        pub device: Option<String>,
     }
 }
 
@@ -84,15 +97,21 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
     let request =
         AttachRequest { path: &options.path, content, occasion, exports: !options.no_export };
     let Attached { path, warning, is_announced } = attach::attach(&request)?;
+    let device = (options.has_loop && warning.is_none()).then(|| {
+        let (mount, _) = resolve::trusted_file(&resolve::real(&options.path)?)?;
+        let daemon = location::call(&mount, request::Info)?.mount.pid;
+        loop_holder::start(&path, options.read_only, daemon)
+    });
+    let device = device.transpose()?;
     if options.json {
-        out::json(Output { path, warning, announced: is_announced });
+        out::json(Output { path, warning, announced: is_announced, device });
         return Ok(ExitCode::SUCCESS);
     }
     warning.iter().for_each(|why| errln!("{path} is attached through the mount: {why}"));
     if occasion.is_some() && !is_announced {
         errln!("the daemon is too old for --vm: run `lunfs restart`");
     }
-    outln!("{path}");
+    outln!("{}", device.unwrap_or(path));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -18,13 +18,11 @@ pub fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Under systemd it gets a scope, since all processes of a service end with a crash. Like the
-/// daemon's service, that stops after the VMs.
+/// Under systemd it gets a scope, since all processes of a service end with a crash.
 pub fn command() -> io::Result<Command> {
     let mut command = if systemd::manages_mounts() {
         let mut scope = Command::new("systemd-run");
-        scope.args(["--scope", "--quiet", "--collect", "--slice=system.slice"]);
-        scope.args(["--description=lunfs keeper", "--property=DefaultDependencies=no", "--"]);
+        scope.args(systemd::scope_options("lunfs keeper"));
         scope.arg(succession::program_name().map_err(io::Error::other)?);
         scope
     } else {

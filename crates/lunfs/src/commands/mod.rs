@@ -29,6 +29,7 @@ mod keeper;
 mod libvirt;
 mod lock;
 mod locks;
+mod loop_holder;
 mod metrics;
 pub mod mount;
 mod pool;
@@ -189,6 +190,9 @@ enum Command {
     /// Keep file exports open between two daemons; started by a daemon
     #[command(hide = true)]
     Keeper,
+    /// Stay the client of a file export while its loop device exists; started by `lunfs attach`
+    #[command(hide = true)]
+    LoopHolder(loop_holder::Options),
     /// Run the mount of a systemd service; started by `mount.lunfs`
     #[command(hide = true)]
     Service(systemd::service::Options),
@@ -283,6 +287,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Demo(options) => demo::run(&options),
         Command::Daemon(options) => daemon::run(&options),
         Command::Keeper => keeper::run(),
+        Command::LoopHolder(options) => loop_holder::run(&options),
         Command::Service(options) => systemd::service::run(&options),
         Command::Generate(options) => generate::run(&options, Arguments::command()),
     }

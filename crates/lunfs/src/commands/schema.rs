@@ -286,6 +286,7 @@ mod tests {
         ("reaper", "hidden; the output is that of its command"),
         ("lock", "the output is that of its command"),
         ("keeper", "hidden; it prints nothing"),
+        ("loop-holder", "hidden; it prints a device for `lunfs attach`"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
         ("supply", "hidden; a daemon reads its output"),

@@ -26,6 +26,14 @@ pub fn manages_mounts() -> bool {
     Path::new("/run/systemd/system").is_dir() && shares_mounts_with(1)
 }
 
+/// The options of `systemd-run` for a helper that outlives the service which starts it. Like the
+/// daemon's service, its scope stops after the VMs.
+pub fn scope_options(description: &str) -> [&str; 8] {
+    let unordered = "--property=DefaultDependencies=no";
+    let slice = "--slice=system.slice";
+    ["--scope", "--quiet", "--collect", slice, unordered, "--description", description, "--"]
+}
+
 /// Whether a process is in this mount namespace.
 pub fn shares_mounts_with(pid: u64) -> bool {
     let [theirs, ours] = [&pid.to_string(), "self"]

@@ -100,3 +100,32 @@ fn a_domain_is_backed_up_and_restored_after_its_files_have_moved_within_their_po
     assert!(site.read_by_backup("--domain vm") < 20);
     site.ok("lunfs backup restore vm --to /@p/new/; cmp b/d b/new/d; cmp b/vars b/new/vm.nvram");
 }
+
+#[test_needs(fuse)]
+fn the_state_of_a_tpm_returns_wherever_libvirt_keeps_it() {
+    let site = Site::new("tpm");
+    std::fs::create_dir_all("/var/lib/libvirt").unwrap();
+    let flags = rustix::mount::MountFlags::empty();
+    rustix::mount::mount("tmpfs", "/var/lib/libvirt", "tmpfs", flags, None).unwrap();
+    site.ok(&format!("mkdir bin; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; init"));
+    site.ok("lunfs disk create a/d --size 1M");
+    let local = "/var/lib/libvirt/swtpm/ab-12/tpm2/tpm2-00.permall";
+    for (to, source, old, new) in [
+        ("x", "", local, local),
+        ("y", "<source type='file' path='$PWD/a/tpm'/>", "a/tpm", "a/y/vm.tpm"),
+        ("z", "<source type='dir' path='$PWD/t'/>", "t/tpm2-00.permall", "a/z/vm.tpm/tpm2-00*"),
+    ] {
+        site.ok(&format!(
+            "echo \"<domain><uuid>ab-12</uuid><devices><disk><source file='$PWD/a/d'/></disk><tpm>
+            <backend type='emulator'>{source}</backend></tpm></devices></domain>\" >domain.xml
+            mkdir -p $(dirname {old}); echo {to} >{old}; lunfs backup create --domain vm; rm {old}
+            lunfs backup restore vm --to a/{to}/; grep {to} {new}"
+        ));
+        assert_eq!(site.run(&format!("grep vm.tpm a/{to}/vm.xml")).status.success(), to != "x");
+    }
+    site.ok(&format!(
+        "sed -i 's!<source type[^>]*>!!' domain.xml; lunfs backup create --domain vm
+        echo later >{local}; lunfs backup restore vm --to a/w/ 2>&1 | grep install
+        grep later {local}"
+    ));
+}

@@ -10,6 +10,7 @@ mod faults;
 mod instant;
 mod maintenance;
 mod programs;
+mod proxmox;
 mod proxy;
 mod released;
 mod rounds;

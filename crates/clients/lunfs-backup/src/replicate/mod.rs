@@ -34,7 +34,7 @@ use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
 use self::plan::{Arrived, Snapshots};
-use self::site::{Action, Definition, Replica, Site};
+use self::site::{Action, Replica, ReplicatedVm, Site};
 use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::source::Source;
 use crate::subjects::{Subject, Subjects};
@@ -264,17 +264,11 @@ impl<'a> Run<'a> {
     }
 
     fn conclude(&mut self, pair: &Pair, snapshot: &str) -> Result<()> {
-        let definition = pair.source.domain.as_ref().map(|domain| Definition {
-            name: domain.name.clone(),
-            xml: domain.xml.clone(),
-            nvram: domain.nvram.as_ref().map(|(_, bytes)| bytes.clone()),
-            files: domain.files.clone(),
-        });
-        let action = Action::Conclude {
-            snapshot: snapshot.into(),
-            kept: self.options.keep.into(),
-            definition,
-        };
+        let vm = pair.source.vm.as_ref();
+        let vm = vm
+            .map(|vm| ReplicatedVm { definition: vm.definition.clone(), disks: vm.disks.clone() });
+        let action =
+            Action::Conclude { snapshot: snapshot.into(), kept: self.options.keep.into(), vm };
         self.site.ask(&pair.replicas, action, &mut |_| Ok(())).map(drop)
     }
 }

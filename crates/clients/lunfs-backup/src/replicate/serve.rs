@@ -15,10 +15,10 @@ use lunfs_pool::{expected, series};
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln};
 
-use super::site::{Action, Definition, Replica, Reply, Request};
-use crate::placement;
+use super::site::{Action, Replica, ReplicatedVm, Reply, Request};
+use crate::placement::{self, Beside};
 
-/// A request has a definition and UEFI variables at most.
+/// A request has a definition, UEFI variables and the state of a TPM at most.
 const REQUEST_MAX: u64 = 64 << 20;
 
 /// Reads the request from stdin, and prints the reply.
@@ -42,8 +42,8 @@ pub fn run() -> Result<()> {
             let summary = expected::receiving(to, age_max_ms.map(Duration::from_millis), work)?;
             summary.warning.inspect(|warning| errln!("{warning}"));
         }
-        Action::Conclude { snapshot, kept, definition } => {
-            conclude(&replicas, &snapshot, kept, definition)?;
+        Action::Conclude { snapshot, kept, vm } => {
+            conclude(&replicas, &snapshot, kept, vm)?;
             for (replica, Replica { disk, .. }) in replicas.iter().zip(&wanted) {
                 replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
                 replica.set_xattr(
@@ -111,19 +111,15 @@ fn conclude(
     replicas: &[Disk],
     snapshot: &str,
     kept: usize,
-    definition: Option<Definition>,
+    vm: Option<ReplicatedVm>,
 ) -> Result<()> {
     // Only then may their older snapshots go, and is the definition not that of a running VM.
     receive::common_snapshot(replicas, Some(snapshot))?;
-    if let Some(Definition { name, xml, nvram, files }) = definition {
-        let targets = Vec::from_iter(files.iter().zip(replicas));
-        ensure!(!targets.is_empty(), "the definition has no disks");
-        placement::define(
-            &format!("{name}.replica"),
-            [Some(xml.into()), nvram],
-            &targets,
-            placement::replace,
-        )?;
+    if let Some(ReplicatedVm { definition, disks }) = &vm {
+        let disks = &Vec::from_iter(disks.iter().zip(replicas));
+        ensure!(!disks.is_empty(), "the definition has no disks");
+        let (stem, write) = (&format!("{}.replica", definition.name), placement::replace);
+        Beside { definition, stem, disks, version: snapshot, write }.write_all()?;
     }
     for replica in replicas {
         let mut own = replica.history()?.versions;

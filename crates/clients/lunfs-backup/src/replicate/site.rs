@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::env_file;
-use crate::manifest::Stored;
+use crate::manifest::{Definition, Stored};
 
 /// Without these, ssh asks for a password, and waits for hours for a dead peer.
 const SSH_OPTIONS: [&str; 4] =
@@ -72,22 +72,18 @@ pub enum Action {
         snapshot: String,
         /// The snapshots that stay.
         kept: usize,
-        /// The definition of their VM.
-        definition: Option<Definition>,
+        /// Their VM.
+        vm: Option<ReplicatedVm>,
     },
 }
 
-/// A domain of libvirt.
+/// A VM at the first site.
 #[derive(Serialize, Deserialize)]
-pub struct Definition {
-    /// Its name.
-    pub name: String,
-    /// Its XML at the first site.
-    pub xml: String,
-    /// Its UEFI variables.
-    pub nvram: Option<Vec<u8>>,
-    /// How the XML names the disk of each replica.
-    pub files: Vec<Stored>,
+pub struct ReplicatedVm {
+    /// What it has besides its disks.
+    pub definition: Definition,
+    /// How that names the disk of each replica.
+    pub disks: Vec<Stored>,
 }
 
 /// The reply to any request.

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use clap::{ArgGroup, Args, Parser, Subcommand};
+use clap::{ArgGroup, Args, Parser, Subcommand, value_parser};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
@@ -20,7 +20,9 @@ use crate::name::DiskAt;
 use crate::transfer::Rate;
 use crate::waiting::Waiting;
 
-const WHAT: [&str; 3] = ["disks", "domain", "running_domains"];
+const WHAT: [&str; 5] = ["disks", "domain", "running_domains", "vmid", "all_vms"];
+/// The IDs that Proxmox VE admits.
+const VMIDS: Range<i64> = 100..1_000_000_000;
 
 /// Back up and restore disks and VMs, in a repository of restic
 ///
@@ -40,14 +42,14 @@ pub struct Arguments {
 pub enum Command {
     /// Create a repository
     Init,
-    /// Back up disks or libvirt domains, also while they run
+    /// Back up disks, or VMs of libvirt or Proxmox VE, also while they run
     Create(Create),
     /// List the backups
     #[command(visible_alias = "ls")]
     List(List),
     /// Read backups completely, and check every byte
     Verify(Verify),
-    /// Restore a backup as new disks; nothing is overwritten
+    /// Restore a backup as new disks, or as a new VM of Proxmox VE; nothing is overwritten
     Restore(Restore),
     /// Offer a backup as disks without copying it, to fetch a file or to test that it boots
     Mount(Mount),
@@ -105,9 +107,16 @@ pub struct Selection {
     /// This domain of libvirt, with its definition; may be repeated
     #[arg(long, value_name = "NAME")]
     pub domain: Vec<String>,
-    /// Each domain that runs on this machine
+    /// Each domain of libvirt, and each VM of Proxmox VE, that runs on this machine
     #[arg(long)]
     pub running_domains: bool,
+    /// This VM of Proxmox VE, with its configuration, under the name vm/ID; may be repeated
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    #[arg(value_parser = value_parser!(u32).range(VMIDS))]
+    pub vmid: Vec<u32>,
+    /// Each VM of this node of Proxmox VE that has a disk on a volume, also if it is stopped
+    #[arg(long)]
+    pub all_vms: bool,
 }
 
 /// The arguments of `create`.
@@ -166,6 +175,13 @@ pub struct Restore {
     /// Only the disk that had this path or file name; may be repeated
     #[arg(long, value_name = "PATH")]
     pub file: Vec<PathBuf>,
+    /// The new ID of a VM of Proxmox VE [default: its old one]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["to", "file"])]
+    #[arg(value_parser = value_parser!(u32).range(VMIDS))]
+    pub vmid: Option<u32>,
+    /// The storage for the disks of that VM [default: their old ones]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "file"])]
+    pub storage: Option<String>,
     #[command(flatten)]
     pub rate: Rate,
     #[command(flatten)]

@@ -125,7 +125,8 @@ record! {
         /// The new disks.
         #[each("an absolute path")]
         pub disks: Vec<String>,
-        /// The file for `virsh define`; null if none was written.
+        /// The file for `virsh define`, or the configuration for Proxmox VE; null if none was
+        /// written.
         pub definition: Option<String>,
         /// What `restore --keep-going` has not restored, or not with certainty.
         pub lost: Vec<Lost>,

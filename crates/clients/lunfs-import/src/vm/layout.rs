@@ -11,13 +11,12 @@ use lunfs_client::disk::{Disk, unique};
 use lunfs_client::failure::refused;
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
+use lunfs_vm::proxmox::cluster::{self, GUESTS};
 use lunfs_vm::{Devices, Placement, Vm, Written, libvirt, proxmox};
 use rustix::fs::OFlags;
 
 /// The most bytes of a VM's name.
 const NAME_MAX: usize = 120;
-/// Proxmox VE lists the guests of all its nodes here.
-const GUESTS: &str = "/etc/pve/.vmlist";
 
 /// What the user has chosen.
 pub struct Choices<'a> {
@@ -71,8 +70,7 @@ fn has_guest(list: &Path, id: u32) -> Result<bool> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
         text => text.with_context(|| format!("cannot read {}", encode(list)))?,
     };
-    let guests: serde_json::Value = serde_json::from_slice(&text).context(encode(list))?;
-    Ok(!guests["ids"][id.to_string()].is_null())
+    Ok(cluster::guests(&text).context(encode(list))?.contains_key(&id))
 }
 
 impl Layout {

@@ -1,4 +1,7 @@
-//! Writes a VM as a configuration of Proxmox VE 8 or 9.
+//! Writes a VM as a configuration of Proxmox VE 8 or 9, and reads its files.
+
+pub mod cluster;
+pub mod existing;
 
 use anyhow::{Result, ensure};
 

@@ -2,7 +2,7 @@
 //!
 //! `packaging/proxmox/test/qm.pl` calls the plugin, and writes the options of the drives. The guest
 //! verifies its writes to the disk and to its TPM. A source ends only after the destination has
-//! written both.
+//! written both. At last the VM is destroyed, and restored from a backup on the other machine.
 
 use std::time::Instant;
 
@@ -29,6 +29,10 @@ const DEVICES: &str = "-machine q35,pflash0=pflash0,pflash1=drive-efidisk0 \
     -device ide-cd,bus=ide.1,drive=drive-ide2,id=ide2 \
     -device virtio-blk-pci,drive=drive-virtio0,id=virtio0,write-cache=on";
 const DISK: &str = "/machine/peripheral/virtio0/virtio-backend";
+/// What `lunfs backup` needs of a node. `$QM` is the stand-in for qm.
+const NODE: &str = r"mkdir -p /etc/pve /run/qm; mount -t tmpfs tmpfs /etc/pve; ln -s $QM /run/bin
+    mkdir /etc/pve/qemu-server; printf 'lunfs: ds1\n\tpath /run/ds1\n' >/etc/pve/storage.cfg";
+const REPOSITORY: &str = "export RESTIC_REPOSITORY=$PWD/repository RESTIC_PASSWORD=prove";
 /// The resolution of the stall, and the most that is told apart.
 const BIN_MS: u64 = 5;
 const BINS: u64 = 1000;
@@ -38,6 +42,7 @@ struct Cluster {
     world: World,
     boot: Boot,
     variant: usize,
+    vmid: usize,
     /// For each migration, in ms: the slowest write at the destination, and `cont`.
     stalls: [Vec<f64>; 2],
 }
@@ -48,12 +53,13 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut world = World::new("proxmox", params.is_slice)?;
     world.format_image("4G")?;
     let boot = vm::boot_images(&world, &[])?;
-    let nodes = [Machine::boot(&world, NAMES[0], "")?, Machine::boot(&world, NAMES[1], "")?];
-    let mut cluster = Cluster { nodes, world, boot, variant: 0, stalls: Default::default() };
+    let nodes = [boot_node(&world, 0)?, boot_node(&world, 1)?];
+    let mut cluster =
+        Cluster { nodes, world, boot, variant: 0, vmid: 0, stalls: Default::default() };
     let (rounds, mut results) = (params.rounds.unwrap_or(ROUNDS), Vec::new());
     let is_wanted = |name: &str| params.only.as_ref().is_none_or(|only| only == name);
     for (variant, name) in VARIANTS.into_iter().enumerate().filter(|it| is_wanted(it.1)) {
-        cluster.variant = variant;
+        (cluster.variant, cluster.vmid) = (variant, 100 + variant);
         let writes = cluster.live(rounds, params.seed).context(name)?;
         let [write, cont] = std::mem::take(&mut cluster.stalls).map(|mut all| {
             let most = all.iter().copied().fold(0.0, f64::max);
@@ -68,9 +74,14 @@ pub fn run(params: &Params) -> Result<Measurement> {
     world.done();
     Ok(Measurement {
         measured: format!("{rounds} migrations and the failures; {}", results.join("; ")),
-        bound: "no I/O error, no lost write, no second VM, clean".into(),
+        bound: "no I/O error, no lost write, no second VM, an equal restore, clean".into(),
         passed: !results.is_empty(),
     })
+}
+
+fn boot_node(world: &World, host: usize) -> Result<Machine> {
+    let qm = root().join("packaging/proxmox/test/qm");
+    Machine::boot(world, NAMES[host], &format!("QM='{}'; {NODE}", qm.display()))
 }
 
 impl Cluster {
@@ -97,18 +108,68 @@ impl Cluster {
         if VARIANTS[self.variant] != "mount" {
             qemu = self.replace_daemons(qemu).context("new daemons")?;
         }
+        let backed_up = (self.variant == 0).then(|| self.back_up(&mut qemu)).transpose()?;
         let (host, counted) = (qemu.host, qemu.vm.durable());
         let writes = workers::stop(qemu.vm)?;
         self.clean_up(host)?;
-        let mut again = self.start(&guest("count-in-tpm"), 1 - host, false)?;
-        let found = again.vm.wait_for_number("tpm", BOOT_LIMIT)?;
+        self.check_tpm(&guest("count-in-tpm"), 1 - host, counted)?;
+        if let Some(counted) = backed_up {
+            self.restore(&guest("count-in-tpm"), host, counted).context("a restore")?;
+        }
+        Ok(writes)
+    }
+
+    /// Boots the VM, whose TPM must have counted at least this far.
+    fn check_tpm(&self, guest: &Guest, host: usize, counted: u64) -> Result<()> {
+        let mut qemu = self.start(guest, host, false)?;
+        let found = qemu.vm.wait_for_number("tpm", BOOT_LIMIT)?;
         ensure!(found >= counted && counted > 0, "the TPM had {counted}, and now has {found}");
-        self.stop(again).map(|()| writes)
+        self.stop(qemu)
+    }
+
+    /// Makes a whole backup and one of the changes, and copies what the second should hold into
+    /// `wanted`. Returns a count that the TPM had reached before it.
+    fn back_up(&self, qemu: &mut Qemu) -> Result<u64> {
+        let (node, vmid) = (&self.nodes[qemu.host], self.vmid);
+        self.qm(qemu.host, "configure")?;
+        let create = format!("lunfs backup create --vmid {vmid}");
+        node.run(&format!(
+            "{REPOSITORY}; echo running >/run/qm/{vmid}; lunfs backup init; {create}"
+        ))?;
+        use_all(qemu)?;
+        let counted = qemu.vm.durable();
+        node.run(&format!(
+            "{REPOSITORY}; {create}; mkdir wanted; cp /etc/pve/qemu-server/{vmid}.conf wanted/conf
+            for n in 0 1 2; do
+                disk={DIR}/images/{vmid}/vm-{vmid}-disk-$n.raw
+                name=$(lunfs snapshot list $disk | grep -o 'lunfs-backup-[-0-9a-f]*')
+                lunfs clone $disk@$name {DIR}/view; cp {DIR}/view wanted/$n; rm {DIR}/view
+            done"
+        ))?;
+        use_all(qemu).map(|()| counted)
+    }
+
+    /// Destroys the VM on its node. Restores it on the other one, and instantly under a new ID.
+    fn restore(&mut self, guest: &Guest, old_host: usize, counted: u64) -> Result<()> {
+        self.qm(old_host, "destroy")?;
+        let (old, host) = (self.vmid, 1 - old_host);
+        for (vmid, options) in [(old, ""), (200, "--vmid 200 --instant")] {
+            self.nodes[host].run(&format!(
+                "{REPOSITORY}; test ! -e {DIR}/images/{vmid}
+                lunfs backup restore vm/{old} {options}
+                sed 's!{old}/vm-{old}!{vmid}/vm-{vmid}!' wanted/conf |
+                    cmp - /etc/pve/qemu-server/{vmid}.conf
+                for n in 0 1 2; do cat {DIR}/images/{vmid}/vm-*-disk-$n.raw | cmp - wanted/$n; done"
+            ))?;
+            self.vmid = vmid;
+            self.check_tpm(guest, host, counted)?;
+        }
+        Ok(())
     }
 
     fn qm(&self, host: usize, action: &str) -> Result<String> {
         let script = root().join("packaging/proxmox/test/qm.pl");
-        let (id, variant) = (100 + self.variant, VARIANTS[self.variant]);
+        let (id, variant) = (self.vmid, VARIANTS[self.variant]);
         self.nodes[host].run(&format!("perl '{}' {DIR} {id} {variant} {action}", script.display()))
     }
 
@@ -186,7 +247,7 @@ impl Cluster {
         node.kill()?;
         destination.resume()?;
         use_all(&mut destination)?;
-        *node = Machine::boot(&self.world, NAMES[source.host], "")?;
+        *node = boot_node(&self.world, source.host)?;
         Ok(destination)
     }
 

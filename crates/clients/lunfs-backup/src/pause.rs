@@ -1,0 +1,87 @@
+//! Freezes or pauses a guest for its snapshot, and lets it go on however this process ends.
+
+use std::io::Read as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+/// Runs its arguments when its input ends. A manager may refuse them while it restarts, or while
+/// the freeze is still at work. `qm` prints the error of a guest agent, and exits with 0.
+const RELEASE: &str = r#"trap '' HUP INT TERM PIPE; echo; read -r line
+for attempt in 1 2 3 4 5 6 7 8 9 10 11 12; do
+    said=$(timeout -s KILL 5m "$@") && case $said in *'"error"'*) ;; *) exit 0 ;; esac
+    sleep 2
+done
+exit 1"#;
+
+/// A command of a VM manager, and the one that undoes it.
+#[derive(Clone)]
+pub struct Pause {
+    begin: Vec<String>,
+    end: Vec<String>,
+}
+
+/// How the guest of a VM can be held still. One that does not run needs neither.
+#[derive(Clone, Default)]
+pub struct Pauses {
+    /// Freezes its file systems.
+    pub freeze: Option<Pause>,
+    /// Stops its processors.
+    pub suspend: Option<Pause>,
+}
+
+/// Runs a command of a VM manager, and returns its output.
+pub fn run(words: &[impl AsRef<str>]) -> Result<String> {
+    let words = Vec::from_iter(words.iter().map(AsRef::as_ref));
+    let mut command = Command::new("timeout");
+    command.arg("5m").args(&words).env("LC_ALL", "C").stdin(Stdio::null());
+    let output = command.output().with_context(|| format!("cannot run {}", words[0]))?;
+    let [printed, errors] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    let is_done = output.status.success() && !printed.contains("\"error\"");
+    let said = Vec::from_iter(errors.split_whitespace().chain(printed.split_whitespace()));
+    ensure!(is_done, "`{}` has failed: {}", words.join(" "), said.join(" "));
+    Ok(printed.into())
+}
+
+impl Pause {
+    /// The commands for two verbs.
+    pub fn of(begin: &str, end: &str, command: impl Fn(&str) -> Vec<String>) -> Pause {
+        Pause { begin: command(begin), end: command(end) }
+    }
+
+    /// Holds the guest still until the result is dropped, or this process dies.
+    pub fn begin(&self) -> Result<Paused> {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", RELEASE, "sh"]).args(&self.end).process_group(0);
+        let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        // It ignores signals by then.
+        shell.stdout.as_mut().context("stdout is piped")?.read_exact(&mut [0])?;
+        let paused = Paused { shell, release: self.end.join(" ") };
+        run(&self.begin).map(|_| paused)
+    }
+}
+
+/// A guest that is frozen or suspended.
+pub struct Paused {
+    /// Runs [`RELEASE`].
+    shell: Child,
+    /// The command that it runs then, for messages.
+    release: String,
+}
+
+impl Paused {
+    /// Lets the guest go on.
+    pub fn end(mut self) -> Result<()> {
+        ensure!(self.shell.wait()?.success(), "the guest may hang: `{}` has failed", self.release);
+        Ok(())
+    }
+}
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        // It has printed its own errors.
+        drop(self.shell.wait());
+    }
+}

@@ -1,0 +1,118 @@
+//! VMs of Proxmox VE, with a stand-in for qm. `cargo xtask prove proxmox` has a real guest.
+
+use lunfs_harness::Mount;
+use lunfs_needs::test_needs;
+
+use super::site::Site;
+
+const QM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test/qm");
+
+/// Logs its calls, and writes to a disk when it freezes and when it thaws.
+const AGENT: &str = r#"#!/bin/sh
+echo $1 >>calls
+case $1 in
+fsfreeze-status) cat frozen 2>/dev/null || echo thawed ;;
+fsfreeze-freeze) echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat refusal 2>/dev/null || echo 1 ;;
+fsfreeze-thaw) echo thawed 1<>a/images/100/vm-100-disk-1.raw ;;
+esac"#;
+
+const CONFIG: &str = "#a note
+agent: 1
+bios: ovmf
+efidisk0: ds1:100/vm-100-disk-0.raw,efitype=4m,size=528K
+ide0: ds1:100/vm-100-cloudinit.qcow2,media=cdrom
+scsi0: ds1:100/vm-100-disk-1.raw,size=4M
+smbios1: uuid=6f1b1a52-0000-4000-8000-000000000100
+tpmstate0: ds1:100/vm-100-disk-2.raw,version=v2.0";
+
+/// The storage `ds1` with the running VM 100, and the storage `ds2` at `b`, which is not mounted.
+fn node(test: &str) -> Site {
+    std::fs::create_dir_all("/etc/pve").unwrap();
+    let flags = rustix::mount::MountFlags::empty();
+    rustix::mount::mount("tmpfs", "/etc/pve", "tmpfs", flags, None).unwrap();
+    let mut site = Site::new(test);
+    site.variables.push(("QM_STATE", "."));
+    site.ok(&format!(
+        "mkdir -p bin a/images/100 /etc/pve/qemu-server /etc/pve/firewall; cp '{QM}' bin; init
+        echo '{AGENT}' >agent; chmod +x agent; echo running >100; echo '{CONFIG}' >wanted
+        printf 'lunfs: ds%s\\n\\tpath %s\\n\\n' 1 $PWD/a 2 $PWD/b >/etc/pve/storage.cfg
+        (cat wanted; printf 'parent: one\\n\\n[one]\\nbios: x\\n') >/etc/pve/qemu-server/100.conf
+        echo rules >/etc/pve/firewall/100.fw
+        for n in 0 1 2; do d=a/images/100/vm-100-disk-$n.raw
+            lunfs disk create $d --size 4M; put $d 1 9
+        done"
+    ));
+    site
+}
+
+#[test_needs(fuse)]
+fn a_vm_is_frozen_for_its_backup_and_returns_under_its_old_id_or_a_new_one() {
+    let site = node("vmid");
+    site.back_up("--vmid 100");
+    assert_eq!(site.ok("echo $(cat calls)"), "fsfreeze-status fsfreeze-freeze fsfreeze-thaw");
+    site.ok("echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat a/images/100/* >bytes");
+    site.ok("lunfs backup verify");
+    site.refused("lunfs backup restore vm/100", "has a guest 100");
+    site.refused("rm /etc/pve/*/100.*; lunfs backup restore vm/100", "nothing is overwritten");
+    site.ok("test ! -e /etc/pve/qemu-server/100.conf; rm -r a/images/100");
+
+    site.ok("lunfs backup restore vm/100 | grep 'qm start 100'; cat a/images/100/* | cmp - bytes");
+    site.ok("cmp wanted /etc/pve/qemu-server/100.conf; grep rules /etc/pve/firewall/100.fw");
+    site.ok("echo '{\"ids\": {\"200\": {\"node\": \"pve2\"}}}' >/etc/pve/.vmlist");
+    site.refused("lunfs backup restore vm/100 --vmid 200", "has a guest 200");
+    site.refused("lunfs backup create --vmid 200", "on the node pve2");
+    site.refused("lunfs backup restore vm/100 --vmid 300 --storage ds2", "lunfs volume");
+    site.ok("lunfs backup restore vm/100 --vmid 300 --instant; cat a/images/300/* | cmp - bytes");
+    site.ok("sed 's!100/vm-100!300/vm-300!' wanted | cmp - /etc/pve/qemu-server/300.conf");
+    site.ok("lunfs backup restore vm/100 --to a/x; grep \"^scsi0: $PWD/a/x/vm-\" a/x/100.conf");
+}
+
+#[test_needs(fuse)]
+fn an_interrupted_restore_leaves_a_locked_vm_which_the_same_command_completes() {
+    let site = node("resumed");
+    site.ok("put a/images/100/vm-100-disk-2.raw 0 1024; lunfs backup create --vmid 100");
+    site.ok("cp -r repo whole; spoil");
+    site.refused("lunfs backup restore vm/100 --vmid 200", "stays locked");
+    site.ok("grep 'lock: create' /etc/pve/qemu-server/200.conf; rm -r repo; mv whole repo");
+    site.refused("lunfs backup create --vmid 200", "may be incomplete");
+    site.ok("lunfs backup restore vm/100 --vmid 200; cmp a/images/[12]00/vm-*-disk-2.raw");
+    site.ok("sed 's!100/vm-100!200/vm-200!' wanted | cmp - /etc/pve/qemu-server/200.conf");
+}
+
+#[test_needs(fuse)]
+fn all_vms_include_new_ones_and_no_disk_is_left_out_unasked() {
+    let site = node("all");
+    let names = |what: &str| site.ok(&format!("echo $(lunfs backup create {what} | cut -d: -f1)"));
+    site.ok("mkdir a/images/101; lunfs disk create a/images/101/d.raw --size 1M; cd /etc/pve/q*
+        echo 'scsi0: ds1:101/d.raw' >101.conf; echo 'scsi0: local-lvm:vm-102-disk-0' >102.conf");
+    assert_eq!([names("--running-domains"), names("--all-vms")], ["vm/100", "vm/100 vm/101"]);
+    let config = "/etc/pve/qemu-server/101.conf";
+    site.ok(&format!("touch a/images/101/e.qcow2; echo 'scsi1: ds1:101/e.qcow2' >>{config}"));
+    site.refused("lunfs backup create --all-vms", "qm disk move 101 scsi1");
+    site.ok(&format!("sed -i '$s/$/,backup=0/' {config}; lunfs backup create --all-vms"));
+    site.ok("lunfs backup restore vm/101 --vmid 201; grep '^#scsi1' /etc/pve/qemu-server/201.conf");
+}
+
+#[test_needs(fuse)]
+fn a_backup_says_when_the_agent_has_not_frozen_and_ends_no_freeze_of_another() {
+    let site = node("agent");
+    let calls = |change: &str| {
+        let run = "lunfs backup create --vmid 100 --json | grep -q '\"frozen\":false'";
+        site.ok(&format!("{change}; : >calls; {run}; echo $(cat calls)"))
+    };
+    let all = "fsfreeze-status fsfreeze-freeze fsfreeze-thaw";
+    assert_eq!(calls("echo '{\"error\": {\"desc\": \"busy\"}}' >refusal"), all);
+    assert_eq!(calls("echo frozen >frozen"), "fsfreeze-status");
+    assert_eq!(calls("echo paused >100"), "");
+    assert_eq!(calls("echo running >100; rm agent"), "");
+}
+
+#[test_needs(fuse)]
+fn a_replica_has_a_configuration_for_the_storage_of_its_site() {
+    let site = node("replica");
+    site.ok("lunfs format --size 256M b.img");
+    let _b = Mount::new(&site.fixture, "b.img", "b");
+    site.ok("lunfs replicate --vmid 100 --to $PWD/b; cd b/images/100; grep rules 100.replica.fw
+        sed s/ds1:/ds2:/ ../../../wanted | cmp - 100.replica.conf
+        lunfs disk promote *.raw; [ $(head -c 6 vm-100-disk-1.raw) = frozen ]");
+}
