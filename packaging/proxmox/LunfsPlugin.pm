@@ -1022,6 +1022,17 @@ my sub identity_of {
     return (stat($disk))[1] . lunfs_json('disk', 'info', $disk)->{serial};
 }
 
+# A task inherits the lock on its guest's configuration, which would keep that from starting or
+# stopping. Unlocking would end the caller's lock too.
+my sub close_guest_locks {
+    open(my $null, '<', '/dev/null') or die "cannot open /dev/null: $!\n";
+    for my $link (glob("/proc/$$/fd/*")) {
+        next if (readlink($link) // '') !~ m!^/run/lock/(?:qemu-server|lxc)/!;
+        my ($descriptor) = $link =~ m!/(\d+)$!;
+        POSIX::dup2(fileno($null), $descriptor) // die "cannot close a lock: $!\n";
+    }
+}
+
 # Proxmox VE forgets the volume even if this fails. So a disk that is being read is left to the
 # returned function, which runs as a task, outside the lock.
 sub free_image {
@@ -1033,6 +1044,7 @@ sub free_image {
             || delete_unless_read($class, $storeid, $scfg, $volname);
     };
     return sub {
+        close_guest_locks();
         print "'$storeid:$volname' is deleted when the backup or transfer that reads it ends\n";
         my $deadline = clock_gettime(CLOCK_MONOTONIC) + $READER_SECONDS;
         until ($class->cluster_lock_storage($storeid, $scfg->{shared}, undef, $attempt)) {

@@ -3,6 +3,8 @@
 use strict;
 use warnings;
 
+use Fcntl ();
+
 use File::Basename qw(dirname);
 use File::Path qw(make_path);
 
@@ -122,7 +124,13 @@ subtest 'a disk that a backup reads is deleted afterwards, but no later one of i
             pve('vdisk_free', $volid);
             alloc(100);
         }
+        mkdir($_) for '/run/lock', '/run/lock/qemu-server';
+        my $lock = "/run/lock/qemu-server/lock-test-$$.conf";
+        open(my $inherited, '>', $lock) or die "$!";
+        flock($inherited, Fcntl::LOCK_EX) or die "$!";
         $task->();
+        is(system('flock', '-n', $lock, 'true'), 0, "the task keeps no lock of the VM");
+        unlink($lock);
         is(-e $path ? 1 : 0, $is_replaced, 'the task deletes only that disk');
         pve('vdisk_free', $volid) if $is_replaced;
     }

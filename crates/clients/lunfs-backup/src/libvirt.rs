@@ -146,8 +146,8 @@ fn nvram_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<(String, Vec<u8>)>
     Ok(found)
 }
 
-/// The permanent state of an emulated TPM. A domain that has never run has none.
-fn tpm_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<Vec<u8>>> {
+/// The permanent state of an emulated TPM. It may be on another machine that has run the domain.
+fn tpm_of(xml: &Xml<'_>) -> Result<Option<Vec<u8>>> {
     let named = || {
         let layer = xml.layers().find(|layer| layer.node.has_tag_name("backend"));
         file_of(&layer.context("its source has no path")?)
@@ -159,7 +159,7 @@ fn tpm_of(xml: &Xml<'_>, is_running: bool) -> Result<Option<Vec<u8>>> {
         Some(TpmState::File) => named()?,
     };
     let found = read_settled(path.clone())?;
-    if found.is_none() && is_running {
+    if found.is_none() {
         errln!("the state of the TPM is not at {}, and is left out", encode(path));
     }
     Ok(found.map(|(_, bytes)| bytes))
@@ -187,7 +187,7 @@ pub fn source(name: &str) -> Result<Source> {
     let (disks, named): (Vec<_>, Vec<_>) = found.into_iter().unzip();
     let is_running = virsh::run(&["domstate", "--domain", name], "")?.trim() == "running";
     let nvram = nvram_of(&live, is_running).context("cannot read its UEFI variables")?;
-    let tpm = tpm_of(&live, is_running).context("cannot read the state of its TPM")?;
+    let tpm = tpm_of(&live).context("cannot read the state of its TPM")?;
     let (nvram, variables) = nvram.unzip();
     let files = [(DEFINITION, Some(xml.into())), (NVRAM, variables), (TPM, tpm)].into_iter();
     let files = files.filter_map(|(path, bytes)| Some((path.into(), bytes?))).collect();

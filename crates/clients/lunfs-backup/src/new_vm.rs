@@ -112,11 +112,20 @@ impl<'a> NewVm<'a> {
         bail!(refused(ErrorKind::Exists, why))
     }
 
-    /// Writes the locked configuration, with those disks that the restore creates.
+    /// Writes the locked configuration, with those disks that the restore creates, and the rules of
+    /// its firewall.
     pub fn reserve(&self, targets: &[(&Stored, &Disk)]) -> Result<()> {
-        if self.unfinished()?.is_some() {
-            return Ok(());
+        if self.unfinished()?.is_none() {
+            self.create_config(targets)?;
         }
+        // Once the ID is ours, and before any disk: after a crash, no VM starts unprotected.
+        let Some(rules) = self.definition.files.get(FIREWALL) else { return Ok(()) };
+        let path = proxmox::firewall_path(self.vmid);
+        fs::create_dir_all(PathBuf::from(&path).with_file_name(""))?;
+        placement::replace(&path, rules)
+    }
+
+    fn create_config(&self, targets: &[(&Stored, &Disk)]) -> Result<()> {
         let mut volumes = BTreeMap::new();
         for (stored, new) in targets {
             new.ensure_free().context("nothing is overwritten")?;
@@ -137,8 +146,8 @@ impl<'a> NewVm<'a> {
     pub fn say_unfinished(&self) {
         let vmid = self.vmid;
         errln!(
-            "the VM {vmid} stays locked: repeat the command, or give up with `qm unlock {vmid}` \
-             and `qm destroy {vmid}`"
+            "the VM {vmid} stays locked: repeat the command. To give up, `lunfs disk delete` the \
+             files *.partial in images/{vmid}, then run `qm unlock {vmid}` and `qm destroy {vmid}`"
         );
     }
 
@@ -147,19 +156,14 @@ impl<'a> NewVm<'a> {
         let (vmid, path) = (self.vmid, proxmox::config_path(self.vmid));
         let release = || {
             let text = self.unfinished()?.context("its configuration was removed")?;
-            // Before the lock goes: after a crash in between, the VM must not start unprotected.
-            if let Some(rules) = self.definition.files.get(FIREWALL) {
-                let path = PathBuf::from(proxmox::firewall_path(vmid));
-                fs::create_dir_all(path.with_file_name(""))?;
-                placement::replace(&proxmox::firewall_path(vmid), rules)?;
-            }
             let kept = text.lines().filter(|line| *line != self.marker && *line != LOCK);
             placement::replace(
                 &path,
                 String::from_iter(kept.flat_map(|line| [line, "\n"])).as_bytes(),
             )
         };
-        release().with_context(|| format!("the disks are complete, but the VM {vmid} is not"))?;
+        let advice = || format!("the disks are complete; `qm unlock {vmid}` completes the VM");
+        release().with_context(advice)?;
         if vmid != self.old_vmid {
             let old = self.old_vmid;
             errln!("the VM {vmid} has the MAC addresses of {old}: keep the two off one network");

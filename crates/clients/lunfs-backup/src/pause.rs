@@ -8,12 +8,15 @@ use anyhow::{Context, Result, ensure};
 
 /// Runs its arguments when its input ends. A manager may refuse them while it restarts, or while
 /// the freeze is still at work. `qm` prints the error of a guest agent, and exits with 0.
-const RELEASE: &str = r#"trap '' HUP INT TERM PIPE; echo; read -r line
+const RELEASE: &str = r#"trap '' HUP INT TERM PIPE; echo; read -r line; code=0
 for attempt in 1 2 3 4 5 6 7 8 9 10 11 12; do
-    said=$(timeout -s KILL 5m "$@") && case $said in *'"error"'*) ;; *) exit 0 ;; esac
+    said=$(timeout -s KILL 5m "$@") && case $said in *'"error"'*) code=2 ;; *) exit $code ;; esac
     sleep 2
 done
 exit 1"#;
+/// The exit code of [`RELEASE`] if the agent has reported an error first. Windows does so if it has
+/// ended the freeze by itself, after ten seconds.
+const LAPSED: i32 = 2;
 
 /// A command of a VM manager, and the one that undoes it.
 #[derive(Clone)]
@@ -33,9 +36,13 @@ pub struct Pauses {
 
 /// Runs a command of a VM manager, and returns its output.
 pub fn run(words: &[impl AsRef<str>]) -> Result<String> {
+    run_within("5m", words)
+}
+
+fn run_within(limit: &str, words: &[impl AsRef<str>]) -> Result<String> {
     let words = Vec::from_iter(words.iter().map(AsRef::as_ref));
     let mut command = Command::new("timeout");
-    command.arg("5m").args(&words).env("LC_ALL", "C").stdin(Stdio::null());
+    command.arg(limit).args(&words).env("LC_ALL", "C").stdin(Stdio::null());
     let output = command.output().with_context(|| format!("cannot run {}", words[0]))?;
     let [printed, errors] =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
@@ -59,7 +66,11 @@ impl Pause {
         // It ignores signals by then.
         shell.stdout.as_mut().context("stdout is piped")?.read_exact(&mut [0])?;
         let paused = Paused { shell, release: self.end.join(" ") };
-        run(&self.begin).map(|_| paused)
+        // Longer than the hour that Proxmox VE waits: a freeze that ends after its thaw stays.
+        match run_within("65m", &self.begin) {
+            Ok(_) => Ok(paused),
+            Err(why) => Err(paused.end().context(format!("{why:#}")).err().unwrap_or(why)),
+        }
     }
 }
 
@@ -72,10 +83,12 @@ pub struct Paused {
 }
 
 impl Paused {
-    /// Lets the guest go on.
-    pub fn end(mut self) -> Result<()> {
-        ensure!(self.shell.wait()?.success(), "the guest may hang: `{}` has failed", self.release);
-        Ok(())
+    /// Lets the guest go on. Returns whether it has been held still until now.
+    pub fn end(mut self) -> Result<bool> {
+        let status = self.shell.wait()?;
+        let is_released = status.success() || status.code() == Some(LAPSED);
+        ensure!(is_released, "the guest may hang: `{}` has failed", self.release);
+        Ok(status.success())
     }
 }
 

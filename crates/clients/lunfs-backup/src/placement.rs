@@ -1,5 +1,6 @@
 //! Where a restore puts the disks of a backup, and the definition that names them there.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -174,7 +175,14 @@ impl Beside<'_> {
         };
         let named =
             |(old, new): &(&Stored, &Disk)| Some((old.named.clone()?, volume_of(new.shown())));
-        let (volumes, path) = (&self.disks.iter().filter_map(named).collect(), self.path("conf"));
+        let volumes: &BTreeMap<_, _> = &self.disks.iter().filter_map(named).collect();
+        let path = self.path("conf");
+        if volumes.values().any(|volume| volume.starts_with('/')) {
+            errln!(
+                "{path} names disks by their paths, with which they get no exports, and a TPM does \
+                 not start. Before its VM runs, put them into images/{vmid} of a storage"
+            );
+        }
         // A restore that is resumed must write the same bytes.
         let generation = generation(Id::of(format!("{}{path}", self.version).as_bytes()));
         let text = Config(text).of_copy(&VmCopy { vmid, volumes, generation });

@@ -146,12 +146,18 @@ pub fn source(vmid: u32) -> Result<Source> {
         disks: named,
         nvram: None,
         uuid,
-        pauses: Box::new(move || pauses_of(&vmid.to_string(), may_freeze)),
+        pauses: Box::new(move || pauses_of(vmid, may_freeze)),
     };
     Source::of_vm(vm, disks)
 }
 
-fn pauses_of(vmid: &str, may_freeze: bool) -> Result<Pauses> {
+fn pauses_of(vmid: u32, may_freeze: bool) -> Result<Pauses> {
+    let (config, vmid) = (read(&config_path(vmid))?.unwrap_or_default(), &*vmid.to_string());
+    // A migration would take the frozen guest out of this node's reach, and other tasks thaw it.
+    let ensure_unlocked = || match Config(&config).value("lock") {
+        Some(lock) => Err(anyhow!("the VM has the lock `{lock}`")),
+        None => Ok(()),
+    };
     let qm = |verb: &str| ["qm", verb, vmid].map(String::from).to_vec();
     let agent = |verb: &str| ["qm", "guest", "cmd", vmid, verb].map(String::from).to_vec();
     // A guest that somebody else has paused or frozen must stay so.
@@ -162,7 +168,8 @@ fn pauses_of(vmid: &str, may_freeze: bool) -> Result<Pauses> {
         "thawed" => Ok(()),
         state => Err(anyhow!("another program may thaw its file systems, which are {state}")),
     };
-    let freezes = may_freeze && ensure_thawed().inspect_err(unfrozen).is_ok();
+    let ensure_possible = || ensure_unlocked().and_then(|()| ensure_thawed());
+    let freezes = may_freeze && ensure_possible().inspect_err(unfrozen).is_ok();
     Ok(Pauses {
         freeze: freezes.then(|| Pause::of("fsfreeze-freeze", "fsfreeze-thaw", agent)),
         suspend: Some(Pause::of("suspend", "resume", qm)),

@@ -140,8 +140,12 @@ impl Source {
                 disks.iter().map(|disk| SnapshotName { path: disk.path(), name: name.into() });
             disks[0].call(request::CreateSnapshots { all: all.collect() })?;
         }
-        let is_frozen = frozen.is_some();
-        [paused, frozen].into_iter().flatten().try_for_each(Paused::end).map(|()| is_frozen)
+        paused.map(Paused::end).transpose()?;
+        let has_lasted = frozen.map(Paused::end).transpose()?;
+        if has_lasted == Some(false) {
+            unfrozen(&anyhow::anyhow!("the guest may have ended its freeze too early"));
+        }
+        Ok(has_lasted == Some(true))
     }
 }
 

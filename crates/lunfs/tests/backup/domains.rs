@@ -126,6 +126,6 @@ fn the_state_of_a_tpm_returns_wherever_libvirt_keeps_it() {
     site.ok(&format!(
         "sed -i 's!<source type[^>]*>!!' domain.xml; lunfs backup create --domain vm
         echo later >{local}; lunfs backup restore vm --to a/w/ 2>&1 | grep install
-        grep later {local}"
+        grep later {local}; rm {local}; lunfs backup create --domain vm 2>&1 | grep 'left out'"
     ));
 }

@@ -13,7 +13,8 @@ echo $1 >>calls
 case $1 in
 fsfreeze-status) cat frozen 2>/dev/null || echo thawed ;;
 fsfreeze-freeze) echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat refusal 2>/dev/null || echo 1 ;;
-fsfreeze-thaw) echo thawed 1<>a/images/100/vm-100-disk-1.raw ;;
+fsfreeze-thaw) echo thawed 1<>a/images/100/vm-100-disk-1.raw
+    [ ! -e lapse ] || cat lapse; rm -f lapse ;;
 esac"#;
 
 const CONFIG: &str = "#a note
@@ -64,7 +65,8 @@ fn a_vm_is_frozen_for_its_backup_and_returns_under_its_old_id_or_a_new_one() {
     site.refused("lunfs backup restore vm/100 --vmid 300 --storage ds2", "lunfs volume");
     site.ok("lunfs backup restore vm/100 --vmid 300 --instant; cat a/images/300/* | cmp - bytes");
     site.ok("sed 's!100/vm-100!300/vm-300!' wanted | cmp - /etc/pve/qemu-server/300.conf");
-    site.ok("lunfs backup restore vm/100 --to a/x; grep \"^scsi0: $PWD/a/x/vm-\" a/x/100.conf");
+    site.ok("lunfs backup restore vm/100 --to a/x 2>&1 | grep 'by their paths'");
+    site.ok("grep \"^scsi0: $PWD/a/x/vm-\" a/x/100.conf");
 }
 
 #[test_needs(fuse)]
@@ -74,6 +76,7 @@ fn an_interrupted_restore_leaves_a_locked_vm_which_the_same_command_completes() 
     site.ok("cp -r repo whole; spoil");
     site.refused("lunfs backup restore vm/100 --vmid 200", "stays locked");
     site.ok("grep 'lock: create' /etc/pve/qemu-server/200.conf; rm -r repo; mv whole repo");
+    site.ok("grep rules /etc/pve/firewall/200.fw");
     site.refused("lunfs backup create --vmid 200", "may be incomplete");
     site.ok("lunfs backup restore vm/100 --vmid 200; cmp a/images/[12]00/vm-*-disk-2.raw");
     site.ok("sed 's!100/vm-100!200/vm-200!' wanted | cmp - /etc/pve/qemu-server/200.conf");
@@ -102,7 +105,10 @@ fn a_backup_says_when_the_agent_has_not_frozen_and_ends_no_freeze_of_another() {
     };
     let all = "fsfreeze-status fsfreeze-freeze fsfreeze-thaw";
     assert_eq!(calls("echo '{\"error\": {\"desc\": \"busy\"}}' >refusal"), all);
-    assert_eq!(calls("echo frozen >frozen"), "fsfreeze-status");
+    assert_eq!(calls("mv refusal lapse"), format!("{all} fsfreeze-thaw"));
+    let config = "/etc/pve/qemu-server/100.conf";
+    assert_eq!(calls(&format!("sed -i '1a lock: migrate' {config}")), "");
+    assert_eq!(calls(&format!("sed -i /^lock/d {config}; echo frozen >frozen")), "fsfreeze-status");
     assert_eq!(calls("echo paused >100"), "");
     assert_eq!(calls("echo running >100; rm agent"), "");
 }
