@@ -23,6 +23,7 @@ use lunfs_vm::proxmox::existing::{Config, VmCopy};
 use crate::manifest::{CONFIG, Definition, FIREWALL, Manifest, Stored};
 use crate::{placement, proxmox};
 
+const MARKER: &str = "#lunfs is restoring the backup ";
 const LOCK: &str = "lock: create";
 
 /// A VM that is being restored.
@@ -72,7 +73,7 @@ impl<'a> NewVm<'a> {
             let why = || format!("{storage} is no storage on a lunfs volume; --storage names one");
             disks.insert(drive.key, NewDisk { path: path.with_context(why)?, volume });
         }
-        let marker = format!("#lunfs is restoring the backup {}", backup.short());
+        let marker = format!("{MARKER}{}", backup.short());
         let vm = NewVm { vmid, old_vmid, definition, config, disks, marker };
         // Before any directory is created for it.
         vm.unfinished().map(|_| Some(vm))
@@ -104,6 +105,16 @@ impl<'a> NewVm<'a> {
             || found.is_none() && proxmox::node_of(vmid)?.is_none()
         {
             return Ok(found);
+        }
+        let is_locked = found.iter().any(|text| text.lines().any(|line| line == LOCK));
+        let mut lines = found.iter().flat_map(|text| text.lines());
+        if let Some(backup) = lines.find_map(|line| line.strip_prefix(MARKER)).filter(|_| is_locked)
+        {
+            let why = format!(
+                "the guest {vmid} is an unfinished restore of the backup {backup}: repeat that with \
+                 this ID and its --storage, or give another --vmid"
+            );
+            bail!(refused(ErrorKind::Exists, why));
         }
         let why = format!(
             "Proxmox VE has a guest {vmid}, and nothing is overwritten: give another --vmid, or \

@@ -161,7 +161,11 @@ impl Beside<'_> {
     /// A disk that no storage of this machine has is named by its path: its old volume ID might
     /// be the original.
     fn write_config(&self, vmid: u32) -> Result<Option<String>> {
-        self.copy(FIREWALL, &self.path("fw"))?;
+        let rules = self.path("fw");
+        // The VM may have lost the rules that an earlier run has written.
+        if !self.copy(FIREWALL, &rules)? && Path::new(&decode(&rules)).try_exists()? {
+            (self.write)(&rules, b"")?;
+        }
         let Some(text) = self.definition.text(CONFIG)? else { return Ok(None) };
         let storages = proxmox::storages()?;
         let volume_of = |path: String| {

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use lunfs_client::control;
 use lunfs_client::disk::Disk;
 use lunfs_pool::series;
+use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 use lunfs_vm::proxmox::cluster::{self, GUESTS, STORAGES, Storage};
 use lunfs_vm::proxmox::existing::{Config, Drive, DriveKind};
@@ -75,9 +76,11 @@ fn file_of(drive: &Drive<'_>, storages: &[Storage]) -> Option<PathBuf> {
     path.or_else(|| storages.iter().find_map(|storage| storage.file_of(drive.volume)))
 }
 
-/// Whether a drive is on a volume, or should be. An error counts as that, and fails its backup.
+/// Whether a drive is on a volume, or should be. An error counts as that, and fails its backup. So
+/// does a missing file, since the volume of a directory storage may not be mounted.
 fn is_ours(drive: &Drive<'_>, storages: &[Storage]) -> bool {
-    let is_mounted = |file: PathBuf| !matches!(control::containing_mount(&file), Ok(None));
+    let is_mounted =
+        |file: PathBuf| !file.exists() || !matches!(control::containing_mount(&file), Ok(None));
     storages.iter().any(|storage| storage.is_lunfs && drive.storage() == Some(&storage.id))
         || file_of(drive, storages).is_some_and(is_mounted)
 }
@@ -110,6 +113,10 @@ fn disk_of(vmid: u32, drive: &Drive<'_>, storages: &[Storage]) -> Result<(Disk, 
         disk.history()?;
         anyhow::Ok((disk, Stored { path, named: Some((*key).into()), ..Stored::default() }))
     };
+    let file = file_of(drive, storages);
+    if let Some(file) = file.filter(|file| series::real(file).is_ok_and(|real| !real.exists())) {
+        bail!("its drive {key} lacks {}: is that volume mounted?", encode(file));
+    }
     let has_option = !["efidisk0", "tpmstate0"].contains(key);
     let option = if has_option { "; backup=0 leaves it out" } else { "" };
     find().with_context(|| {

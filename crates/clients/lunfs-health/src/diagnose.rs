@@ -363,7 +363,8 @@ fn of_exports(point: &str, exports: &[Export]) -> Option<Problem> {
     let names = waiting.map(|export| export.path.as_deref().unwrap_or(&export.socket));
     let names = names.collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| {
-        let advice = format!("{}. The VMs resume by themselves", free_space(point));
+        let advice =
+            format!("{}. VMs resume by themselves, but loop devices fail", free_space(point));
         Level::Critical.problem("exports_waiting", format!("VMs wait for space: {names}"), advice)
     })
 }

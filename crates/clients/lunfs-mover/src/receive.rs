@@ -11,7 +11,9 @@ use lunfs_api::transfer::{Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply};
-use lunfs_format::xattr::{LINEAGE_XATTR, SHARED_XATTR, THICK_XATTR, TOGETHER_XATTR};
+use lunfs_format::xattr::{
+    LINEAGE_XATTR, ORIGINAL_XATTR, SHARED_XATTR, THICK_XATTR, TOGETHER_XATTR,
+};
 use lunfs_rules::disk_state::{Condition, Operation};
 
 use crate::job::{Disks, Job, Options, Summary};
@@ -207,13 +209,35 @@ pub fn common_snapshot(replicas: &[Disk], wanted: Option<&str>) -> Result<String
     }
     let is_common =
         |name: &String| histories.iter().all(|all| all.iter().any(|version| version.name == *name));
-    candidates.iter().find(|name| is_common(name)).cloned().with_context(|| {
+    let common = candidates.iter().find(|name| is_common(name)).cloned().with_context(|| {
         format!(
             "not all of these replicas have {}; nothing was done: promote those that were not \
              replicated together one by one",
             candidates.join(" or ")
         )
-    })
+    })?;
+    // A user who names a snapshot may go back.
+    for (replica, last) in replicas.iter().zip(&candidates).filter(|_| wanted.is_none()) {
+        let behind = candidates.iter().position(|name| *name == common).expect("it is one of them");
+        ensure!(
+            !has_concluded_since(replica, last, &common)?,
+            "{} was no longer replicated with {}, which would go back to {common}; nothing was \
+             done: leave out a disk that the VM has lost",
+            replicas[behind].shown(),
+            replica.shown()
+        );
+    }
+    Ok(common)
+}
+
+/// Whether all disks that its VM had then have received a later snapshot than `earlier`.
+fn has_concluded_since(replica: &Disk, last: &str, earlier: &str) -> Result<bool> {
+    // The only disk of a VM has no attribute that names the snapshot.
+    let is_alone = replica.xattr(ORIGINAL_XATTR)?.is_some() && last.starts_with(REPLICATED);
+    let concluded = replica.xattr(TOGETHER_XATTR)?.or(is_alone.then(|| last.into()));
+    let versions = replica.history()?.versions;
+    let mut later = versions.iter().skip_while(|version| version.name != earlier).skip(1);
+    Ok(later.any(|version| Some(version.name.as_bytes()) == concluded.as_deref()))
 }
 
 /// Fails if the other disks of a replica's VM may lack its last snapshot.

@@ -78,6 +78,7 @@ fn an_interrupted_restore_leaves_a_locked_vm_which_the_same_command_completes() 
     site.ok("grep 'lock: create' /etc/pve/qemu-server/200.conf; rm -r repo; mv whole repo");
     site.ok("grep rules /etc/pve/firewall/200.fw");
     site.refused("lunfs backup create --vmid 200", "may be incomplete");
+    site.refused("lunfs backup restore vm/100 --vmid 200 --storage ds2", "unfinished restore");
     site.ok("lunfs backup restore vm/100 --vmid 200; cmp a/images/[12]00/vm-*-disk-2.raw");
     site.ok("sed 's!100/vm-100!200/vm-200!' wanted | cmp - /etc/pve/qemu-server/200.conf");
 }
@@ -93,6 +94,9 @@ fn all_vms_include_new_ones_and_no_disk_is_left_out_unasked() {
     site.ok(&format!("touch a/images/101/e.qcow2; echo 'scsi1: ds1:101/e.qcow2' >>{config}"));
     site.refused("lunfs backup create --all-vms", "qm disk move 101 scsi1");
     site.ok(&format!("sed -i '$s/$/,backup=0/' {config}; lunfs backup create --all-vms"));
+    site.ok("printf 'dir: gone\\n\\tpath /gone\\n' >>/etc/pve/storage.cfg
+        echo 'scsi0: gone:103/d.raw' >/etc/pve/qemu-server/103.conf");
+    site.refused("lunfs backup create --all-vms", "is that volume mounted?");
     site.ok("lunfs backup restore vm/101 --vmid 201; grep '^#scsi1' /etc/pve/qemu-server/201.conf");
 }
 
@@ -121,4 +125,19 @@ fn a_replica_has_a_configuration_for_the_storage_of_its_site() {
     site.ok("lunfs replicate --vmid 100 --to $PWD/b; cd b/images/100; grep rules 100.replica.fw
         sed s/ds1:/ds2:/ ../../../wanted | cmp - 100.replica.conf
         lunfs disk promote *.raw; [ $(head -c 6 vm-100-disk-1.raw) = frozen ]");
+}
+
+/// The promotion of all replicas in its directory went back to the day of the removal.
+#[test_needs(fuse)]
+fn the_replica_of_a_removed_disk_does_not_take_the_others_back() {
+    let site = node("removed");
+    site.ok("lunfs format --size 256M b.img");
+    let _b = Mount::new(&site.fixture, "b.img", "b");
+    let replicate = "lunfs replicate --vmid 100 --to $PWD/b";
+    site.ok(&format!("{replicate}; rm /etc/pve/firewall/100.fw"));
+    for key in ["tpmstate0", "efidisk0"] {
+        site.ok(&format!("sed -i /^{key}/d /etc/pve/qemu-server/100.conf; {replicate}"));
+        site.refused("lunfs disk promote b/images/100/*.raw", "no longer replicated");
+    }
+    site.ok("cd b/images/100; [ ! -s 100.replica.fw ]; lunfs disk promote vm-100-disk-1.raw");
 }
