@@ -250,6 +250,11 @@ pub fn install_boot_loader() -> Result<String> {
     ]))
 }
 
+/// Installs the tools that make a disk with Debian.
+pub fn install_bootstrap() -> Result<String> {
+    install_packages(&missing_packages(&[("debootstrap", "debootstrap"), ("sfdisk", "fdisk")]))
+}
+
 /// Installs the NBD clients.
 pub fn install_nbd() -> Result<String> {
     install_packages(&missing_packages(NBD))

@@ -69,4 +69,5 @@ mod upgrades;
 mod vmfs;
 mod vmware;
 mod waiting;
+mod waves;
 mod writers;

@@ -93,6 +93,8 @@ fn what_cannot_be_proved_is_refused_with_a_way_out() {
             (map, width, store.block(1024), "outside the datastore"),
             (map, width, 0, "1 blocks, but ESXi has counted 2"),
             (map + width, width, store.block(251), "0 unzeroed blocks, but ESXi has counted 1"),
+            (map + 5 * width, width, 0xdead_beef, "unknown bits"),
+            (own + 0x14, 8, 0, "data after its end"),
             (own + 0x4c, 4, 1, "copy-on-write"),
             (own + 0x44, 4, 9, "unknown addressing"),
             (own + 4, 4, 2, "belongs to another file"),

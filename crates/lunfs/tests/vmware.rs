@@ -16,7 +16,8 @@ const IMPORT: &str = "lunfs import old --to a";
 /// `poke FILE OFFSET BYTES`.
 const POKE: &str = "poke() { printf $3 | dd of=$1 bs=1 seek=$2 conv=notrunc status=none; }";
 
-fn write(vm: &mut Vm, format: Delta, seed: u64) {
+/// Takes a snapshot, and changes each disk.
+pub fn write(vm: &mut Vm, format: Delta, seed: u64) {
     vm.snapshot(format, |disks| disks.iter_mut().for_each(|it| scribble(it, seed, 12)));
 }
 
@@ -141,6 +142,10 @@ fn an_old_link_is_imported_only_on_request() {
         refused(&fixture, &create(&format!("old/web/{from}")), "d0-000002.vmdk");
     }
     refused(&fixture, &format!("sed -i s/d0-000002/d0/ old/web/web.vmx; {IMPORT}"), "later writes");
+    let second =
+        format!("cp old/web/d0-000001.vmdk old/web/x.vmdk; {IMPORT} --omit d0-000001.vmdk");
+    refused(&fixture, &second, "x.vmdk may have later writes");
+    ok(&fixture, "rm old/web/x.vmdk");
     ok(&fixture, "rm old/web/web.vmx; tar cf all -C old web");
     refused(&fixture, &create("old/web/d0.vmdk"), "d0-000002.vmdk");
     refused(&fixture, &create("all --from-member web/d0-flat.vmdk"), "d0-00000");
@@ -207,6 +212,57 @@ fn an_instant_import_reads_other_datastores_on_any_host_and_no_changed_link() {
     wait_until("the fill stalls", || {
         run(&fixture, "lunfs status b | grep changed").status.success()
     });
+}
+
+/// The VM was started on VMware during the fill. `disk fill --from`, which `status` advised, mixed
+/// both states.
+#[test_needs(fuse, qemu)]
+fn an_instant_disk_takes_no_other_state_of_its_source() {
+    let (fixture, _a, vm) = site("vmware-state");
+    ok(
+        &fixture,
+        &format!(
+            "{IMPORT} --instant --rate 1; cp -r old copy; cp -r old runs; touch runs/web/web.vswp
+            qemu-img convert old/web/d0-000002.vmdk raw
+            sed -i s/^CID=c/CID=d/ old/web/d0-000002.vmdk; touch old/web/*"
+        ),
+    );
+    let fill = |from: &str| format!("lunfs disk fill a/web/web-0.raw --from {from}");
+    for (from, why) in [
+        ("old", "its VM has run since"),
+        ("old/web/d0-000002.vmdk --from-as-is", "its VM has run since"),
+        ("runs", "its VM runs"),
+        ("runs/web/d0-000002.vmdk", "its VM runs"),
+        ("raw", "no content IDs"),
+    ] {
+        refused(&fixture, &fill(from), why);
+    }
+    let mut waiting = shell(&fixture, "exec \"$0\" disk fill --full-speed a/web/web-1.raw 2>said");
+    let mut waiting = waiting.spawn().unwrap();
+    ok(&fixture, &fill("copy"));
+    assert_disks(&fixture, "a/web/web-#.raw", &vm.states[2][..1]);
+    wait_until("the cause", || run(&fixture, "grep 'source of.*changed' said").status.success());
+    waiting.kill().and_then(|()| waiting.wait()).unwrap();
+}
+
+/// Each import compared only its own data with the free space.
+#[test_needs(fuse)]
+fn the_data_that_instant_disks_of_any_host_lack_counts_as_taken() {
+    let (fixture, _a, _) = site("vmware-room");
+    let _b = fixture.mount("b");
+    let available = || json(&fixture, &["import", "old", "--to", "b", "--name", "x", "--dry-run"]);
+    let available = || available()["available"].as_u64().unwrap() >> 20;
+    let before = available();
+    ok(&fixture, &format!("{IMPORT} --instant --rate 1"));
+    let after = available();
+    assert!(after + 5 < before, "{before} {after}");
+    let free = ok(&fixture, "df -m --output=avail b | tail -n 1").trim().parse::<u64>().unwrap();
+    ok(&fixture, &format!("fallocate -l {}M b/ballast", available().min(free) - 4));
+    refused(&fixture, "lunfs import old --to b --name x", "instant disks have yet to fetch");
+    ok(
+        &fixture,
+        "rm b/ballast; for i in 0 1; do lunfs disk fill --full-speed a/web/web-$i.raw; done",
+    );
 }
 
 /// A table of zeroes in an OVA became zeroes in the disk, although its manifest told the damage.

@@ -9,7 +9,7 @@ use lunfs_image::sources::{Source, Sources};
 use lunfs_image::store::Archive;
 use lunfs_image::survey::Survey;
 use lunfs_image::vmdk::Chain;
-use lunfs_vm::{Devices, Placement, libvirt, ovf, proxmox, vmsd, vmx};
+use lunfs_vm::{Connection, Devices, Placement, Sectors, libvirt, ovf, proxmox, vmsd, vmx};
 
 use crate::import::{expanded, in_memory, seal_tar, seeds};
 
@@ -26,8 +26,9 @@ pub fn texts(input: &[u8]) {
             let at = |disk: &str| Placement {
                 name: "a".into(),
                 disks: vec![disk.into(); vm.disks.len()],
-                bridges: vec![None; vm.nics.len()],
+                connections: vec![Connection::Default; vm.nics.len()],
                 devices,
+                qemu: None,
             };
             if let Ok(domain) = libvirt::domain(&vm, &at("/a")) {
                 let xml = roxmltree::Document::parse(&domain.text).expect("a domain is XML");
@@ -37,9 +38,9 @@ pub fn texts(input: &[u8]) {
                 );
             }
             if let Ok(config) = proxmox::config(&vm, &at("ds:100/a.raw")) {
-                assert!(
-                    config.text.lines().all(|it| !it.starts_with("args") && !it.starts_with('['))
-                );
+                let has_sectors = vm.disks.iter().any(|disk| disk.sectors != Sectors::default());
+                let count = |start| config.text.lines().filter(|it| it.starts_with(start)).count();
+                assert_eq!([count("args"), count("[")], [usize::from(has_sectors), 0]);
             }
         }
     }

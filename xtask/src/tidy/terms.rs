@@ -20,8 +20,8 @@ const RETIRED: &[(&str, &str)] = &[
 ];
 const SUFFIXES: &[&str] = &["", "s", "es", "d", "ed"];
 
-/// Identifiers that are released as counter names, JSON keys or log fields.
-const RELEASED: &[&str] = &["pulses", "pulse_ms", "last_word"];
+/// Identifiers that are released as counter names, JSON keys or log fields, and a product's name.
+const RELEASED: &[&str] = &["pulses", "pulse_ms", "last_word", "BitLocker"];
 
 /// A finding number starts with one of these.
 const FINDING_LETTERS: [char; 2] = ['N', 'H'];

@@ -111,8 +111,8 @@ impl<'a> NewVm<'a> {
         if let Some(backup) = lines.find_map(|line| line.strip_prefix(MARKER)).filter(|_| is_locked)
         {
             let why = format!(
-                "the guest {vmid} is an unfinished restore of the backup {backup}: repeat that with \
-                 this ID and its --storage, or give another --vmid"
+                "the guest {vmid} is an unfinished restore of the backup {backup}: repeat that \
+                 with this ID and its --storage, or give another --vmid"
             );
             bail!(refused(ErrorKind::Exists, why));
         }

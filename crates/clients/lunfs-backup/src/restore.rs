@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::reply::JobKind;
-use lunfs_api::source::{Origin, Properties, SourceState, StoredDisk};
+use lunfs_api::source::{Description, Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_cli::backup::output::{Lost, Restored};
 use lunfs_cli::backup::{Mount, Restore as Options};
@@ -264,7 +264,7 @@ impl Restore<'_> {
             } else {
                 layout.data().count() as u64 * layout.chunk
             };
-            if let Err(why) = Room::of(new)?.ensure(*sum) {
+            if let Err(why) = Room::beside_fills(new)?.ensure(*sum) {
                 errln!("it may not fit: at most, {why}");
             }
         }
@@ -339,8 +339,9 @@ impl Restore<'_> {
             }
         }
         let defined = define()?;
-        for Destination { stored, layout: Layout { node, .. }, new } in missing {
-            let source = pins.add(self.backup, stored, new)?;
+        for Destination { stored, layout, new } in missing {
+            let (node, data) = (&layout.node, Some(layout.data().count() as u64 * layout.chunk));
+            let source = Description { data, ..pins.add(self.backup, stored, new)? };
             let is_kept = *state == SourceState::Filling;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| is_kept);
             let properties = Properties {

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_api::reply::DiskUsage;
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
 use lunfs_api::transfer::{History, Role, RoleKind, Version};
 use lunfs_api::{Call, ErrorKind};
 use lunfs_format::xattr::{ANY_FORMAT_XATTR, BOOT_XATTR, LINEAGE_XATTR, RAW_XATTR};
 use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation};
-use lunfs_sys::text::{encode, hex};
+use lunfs_sys::text::{decode, encode, hex};
 use lunfs_sys::trusted_path::PathHandle;
 use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
@@ -53,6 +54,24 @@ fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
     let why =
         format!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point));
     refused(ErrorKind::UnknownRequest, why)
+}
+
+/// The path of a disk below its mount point, and its figures unless it is damaged.
+pub type Listed = (PathBuf, Option<DiskUsage>);
+
+/// Visits each disk of a volume, and the error of each directory that cannot be listed.
+pub fn each_disk(mount: &Mount, visit: &mut dyn FnMut(Result<Listed>) -> Result<()>) -> Result<()> {
+    let mut next = vec![(PathBuf::new(), 0)];
+    while let Some((dir, after)) = next.pop() {
+        let batch = call(mount, request::Disks { path: encode(&dir), after, space: false });
+        let batch = batch.or_else(|error| visit(Err(error)).map(|()| Default::default()))?;
+        next.extend(batch.next.map(|after| (dir.clone(), after)));
+        next.extend(batch.directories.iter().flatten().map(|name| (dir.join(decode(name)), 0)));
+        for disk in batch.disks {
+            visit(Ok((dir.join(decode(&disk.path)), disk.usage)))?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a volume has known damage, and its daemon is of 0.5.0, which refuses nothing for that.

@@ -70,7 +70,14 @@ fn of_daemon(mount: &Mount, waited: Duration) -> Vec<LongWait> {
         Err(e) if e.is_timeout() => "which does not respond",
         _ => "which works on the request",
     };
-    let long = reply.ok().map(|status| status.waits);
+    let long = reply.ok().map(|status| {
+        let stalled = status.sources.into_iter().filter_map(|source| {
+            let why = source.fault.filter(|why| !why.is_empty())?;
+            let what = format!("the source of {}: {why}", source.path?);
+            Some(LongWait { what, seconds: waited.as_secs() })
+        });
+        Vec::from_iter(status.waits.into_iter().chain(stalled))
+    });
     long.filter(|long| !long.is_empty()).unwrap_or_else(|| {
         let what = format!("the daemon of {}, {state}", mount.point.display());
         vec![LongWait { what, seconds: waited.as_secs() }]

@@ -18,8 +18,9 @@ pub fn examine(point: &str, source: &InUse) -> Option<Problem> {
         .as_ref()
         .filter(|why| !why.is_empty())
         .map_or(String::new(), |why| format!(": {why}"));
-    let remedy = "no write is lost, and the work goes on by itself once the cause has ended; \
-                a source that has changed needs `lunfs disk fill --from` (docs/instant.md)";
+    let remedy = "no write is lost, and the work goes on by itself once the cause has ended. \
+                  `lunfs disk fill --from` takes a source that was moved or copied; if its VM has \
+                  run, only a copy from before will do (docs/instant.md)";
     let (level, code, what, advice): (_, _, _, String) = match source {
         InUse { waited_ms: WAIT_MAX_MS.., .. }
         | InUse { waited_ms: 1000.., fault: Some(_), .. } => {

@@ -35,6 +35,7 @@ mod layout;
 pub mod lun;
 pub mod manifest;
 mod member;
+pub mod neighbours;
 mod parallels;
 pub mod parts;
 mod qcow;

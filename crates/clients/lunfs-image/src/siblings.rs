@@ -2,7 +2,7 @@
 //! chain, or differs from a manifest.
 //!
 //! Invariant: a file that cannot be read is an error, since it may name a newer delta. Files of
-//! other formats, directories and dangling links are skipped.
+//! other formats, directories and dangling links are skipped, unless they are named like a delta.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -26,6 +26,17 @@ const DATA: [&str; 6] =
 
 /// The valid descriptors of a directory, by their names.
 pub(crate) struct Descriptors(BTreeMap<String, Descriptor>);
+
+/// What the names of all links of a disk share: `web` for `dir/Web-000001-delta.vmdk`.
+pub(crate) fn family(path: &str) -> String {
+    let name = path.rsplit(['/', '\\']).next().unwrap_or(path).to_lowercase();
+    let stem = DATA.iter().chain(&[".vmdk"]).find_map(|end| name.strip_suffix(end));
+    let is_number = |(_, number): &(&str, &str)| {
+        number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    let stem = stem.unwrap_or(&name);
+    stem.rsplit_once("-00").filter(is_number).map_or(stem, |(base, _)| base).into()
+}
 
 fn unreadable(name: &str, role: &str) -> String {
     format!(
@@ -76,6 +87,28 @@ impl Descriptors {
         self.children(name).find_map(|(child, fits)| fits.then_some(child))
     }
 
+    /// The descriptor that names a file as one of its extents.
+    pub fn owner(&self, file: &str) -> Option<&str> {
+        let has_file = |descriptor: &Descriptor| {
+            !descriptor.is_embedded
+                && descriptor.extents.iter().any(|extent| refers_to(descriptor, &extent.name, file))
+        };
+        self.0.iter().find(|(_, descriptor)| has_file(descriptor)).map(|(name, _)| &**name)
+    }
+
+    /// Those of `names` that are named like a delta of this link's disk, and of which no valid
+    /// descriptor tells what they build on.
+    pub fn unexplained<'a>(&self, link: &str, names: &'a [String]) -> Vec<&'a str> {
+        let base = format!("{}.vmdk", family(link));
+        let is_unexplained = |name: &&String| {
+            named_after(&base, std::iter::once(*name)).is_some()
+                && **name != link
+                && !self.0.contains_key(*name)
+                && self.owner(name).is_none()
+        };
+        names.iter().filter(is_unexplained).map(String::as_str).collect()
+    }
+
     fn base<'a>(&'a self, name: &'a str) -> &'a str {
         let parent = |name: &&str| {
             let own = self.0.get(*name)?;
@@ -93,12 +126,7 @@ impl Descriptors {
         current: &'a [String],
         names: &'a [String],
     ) -> Option<&'a str> {
-        let has_file = |descriptor: &Descriptor| {
-            !descriptor.is_embedded
-                && descriptor.extents.iter().any(|extent| refers_to(descriptor, &extent.name, file))
-        };
-        let owner = self.0.iter().find(|(_, descriptor)| has_file(descriptor));
-        let own = owner.map_or(file, |(name, _)| name);
+        let own = self.owner(file).unwrap_or(file);
         let is_current = |name: &str| current.iter().any(|link| is_same_name(link, name));
         if is_current(own) {
             return self.successor(own);
@@ -146,8 +174,16 @@ pub fn check(file: &dyn Blob, admit: &mut dyn FnMut(u64) -> Result<()>) -> Resul
     let (sources, root) = (Sources(vec![Source::of(Directory(dir))]), &Location::default());
     let names = sources.names(root)?;
     let current = current_links(&sources, &names)?;
-    if let Some(newer) = Descriptors::of(&sources, root)?.newer(name, &current, &names) {
+    let descriptors = Descriptors::of(&sources, root)?;
+    if let Some(newer) = descriptors.newer(name, &current, &names) {
         bail!(outdated(name, newer));
+    }
+    // Opening the chain tells more about a damaged link of its own.
+    let parent = descriptors.0.get(descriptors.base(name)).and_then(|last| last.parent.as_ref());
+    let is_broken = parent.is_some_and(|hint| names.iter().any(|name| name.as_bytes() == hint));
+    if let Some(delta) = descriptors.unexplained(name, &names).first().filter(|_| !is_broken) {
+        let why = format!("{delta} has no valid descriptor, and may have later writes to {name}");
+        bail!(Reason::Outdated.error(why));
     }
     let mut manifest = Manifest::default();
     for other in names.iter().filter(|other| is_manifest(other)) {
@@ -190,6 +226,16 @@ mod tests {
         for name in ["delta.vmdk", "web.vmx", "web.mf"] {
             let scratch = Scratch::new(name, &format!("{BASE}; ln -s {name} {name}"));
             assert_fails(check_base(&scratch), &format!("{name} may"));
+        }
+    }
+
+    /// A copy onto a full disk had left it empty, and the old base was imported.
+    #[test]
+    fn a_file_that_is_named_like_a_delta_needs_a_valid_descriptor() {
+        let vmx = "printf 'ide0:0.present=1\\nide0:0.fileName=base.vmdk' >a.vmx";
+        for name in ["base-000001.vmdk", "base-000002-sesparse.vmdk"] {
+            let scratch = Scratch::new(name, &format!("{BASE}; {vmx}; touch {name}"));
+            assert_fails(check_base(&scratch), &format!("{name} has no valid descriptor"));
         }
     }
 

@@ -32,7 +32,7 @@ pub struct Source {
 }
 
 /// A file or directory of a store.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
     /// The index of the store.
     pub source: usize,
@@ -87,6 +87,13 @@ pub struct Opened {
     pub(crate) size: u64,
     /// All files that were opened by a name in a descriptor.
     pub(crate) files: Vec<Location>,
+}
+
+/// A link whose extents are not open.
+pub(crate) struct Described {
+    descriptor: Descriptor,
+    file: Arc<dyn Blob>,
+    pub at: Location,
 }
 
 impl Sources {
@@ -260,37 +267,47 @@ impl Sources {
         Ok(at)
     }
 
-    /// Opens the chain that ends in a file. If that `is_written`, it opens only the links below.
-    pub fn chain(&self, top: &Location, file: Arc<dyn Blob>, is_written: bool) -> Result<Opened> {
-        let mut files = Vec::new();
-        let mut open = |owner: &Location, descriptor: &Descriptor, name: &[u8]| {
-            let at = descriptor.find(name, |name| self.resolve(owner, &encode(name)))?;
-            files.push(at.clone());
-            anyhow::Ok((self.open(&at)?, at))
-        };
+    /// A file that the descriptor at `owner` names.
+    fn find(&self, owner: &Location, descriptor: &Descriptor, name: &[u8]) -> Result<Location> {
+        descriptor.find(name, |name| self.resolve(owner, &encode(name)))
+    }
+
+    /// The links of the chain that ends in a file, last first.
+    pub(crate) fn descriptors(
+        &self,
+        top: &Location,
+        file: Arc<dyn Blob>,
+    ) -> Result<Vec<Described>> {
         let (mut found, mut next) = (Vec::new(), Some((file, top.clone())));
-        while let Some((file, at)) = next {
+        while let Some((file, at)) = next.take() {
             ensure!(
                 found.len() < LINKS_MAX,
                 "{} is its own ancestor, or has over {LINKS_MAX}",
                 file.shown()
             );
             let descriptor = Descriptor::of(&*file)?;
-            next = descriptor
-                .parent
-                .as_ref()
-                .map(|parent| open(&at, &descriptor, parent))
-                .transpose()?;
-            found.push((descriptor, file, at));
+            if let Some(parent) = &descriptor.parent {
+                let parent = self.find(&at, &descriptor, parent)?;
+                next = Some((self.open(&parent)?, parent));
+            }
+            found.push(Described { descriptor, file, at });
         }
+        Ok(found)
+    }
+
+    /// Opens the chain that ends in a file. If that `is_written`, it opens only the links below.
+    pub fn chain(&self, top: &Location, file: Arc<dyn Blob>, is_written: bool) -> Result<Opened> {
+        let mut found = self.descriptors(top, file)?;
+        let mut files = Vec::from_iter(found.iter().skip(1).map(|parent| parent.at.clone()));
         let (mut chain, mut links, mut size) = (Chain::default(), Vec::new(), 0);
-        while let Some((descriptor, file, at)) = found.pop() {
+        while let Some(Described { descriptor, file, at }) = found.pop() {
             if found.is_empty() && is_written {
                 chain.ensure_parent_of(&descriptor, file.shown())?;
                 size = descriptor.size();
             } else {
                 let mut link = Link::open(descriptor.clone(), file, &mut |extent| {
-                    open(&at, &descriptor, &extent.name).map(|(file, _)| file)
+                    let found = self.find(&at, &descriptor, &extent.name)?;
+                    self.open(&found).inspect(|_| files.push(found))
                 })?;
                 (size, link.is_last) = (link.size, found.is_empty());
                 chain.push(link)?;

@@ -8,9 +8,9 @@ use std::fs::File;
 use std::io::{BufReader, Read as _, Write as _};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use flate2::bufread::MultiGzDecoder;
-use lunfs_vm::{DiskFile, Snapshot, TEXT_MAX, Vm, ovf, vmsd, vmx};
+use lunfs_vm::{DiskFile, Obstacle, Snapshot, TEXT_MAX, Vm, ovf, vmsd, vmx};
 
 use crate::blob::{Blob, Stream};
 use crate::file::ImageFile;
@@ -27,6 +27,7 @@ const CHUNKS_MAX: usize = 4096;
 const BUFFER: usize = 1 << 20;
 
 /// A VM. One whose file cannot be read has only that obstacle.
+#[derive(Clone)]
 pub struct Found {
     /// Its VMX or OVF.
     pub at: Location,
@@ -58,6 +59,8 @@ pub struct VmDisk {
     pub packed: Option<Arc<dyn Blob>>,
     /// Deltas of an earlier state of its last link.
     pub orphans: Vec<String>,
+    /// The files beside its last link that have later writes to it, or may have.
+    pub later: Vec<String>,
     /// All its other files.
     pub others: Vec<Location>,
 }
@@ -116,8 +119,10 @@ impl Found {
                 Ok(vec![vmx::parse(&bytes)?])
             }
         };
-        let unread =
-            |why: anyhow::Error| vec![Vm { obstacles: vec![format!("{why:#}")], ..Vm::default() }];
+        let unread = |why: anyhow::Error| {
+            let obstacle = Obstacle { device: None, text: format!("{why:#}") };
+            vec![Vm { obstacles: vec![obstacle], ..Vm::default() }]
+        };
         let named = |mut vm: Vm| {
             if vm.name.is_empty() {
                 vm.name = stem(at).into();
@@ -127,31 +132,8 @@ impl Found {
         parse().unwrap_or_else(unread).into_iter().map(named).collect()
     }
 
-    fn is_ovf(&self) -> bool {
+    pub(crate) fn is_ovf(&self) -> bool {
         ends_with(&self.at.path, &[".ovf"])
-    }
-
-    /// A file that VMware has only while the VM runs: a lock of NFS or of the VM, or its swap.
-    /// In a source that `is_frozen`, only one that ESXi has locked counts.
-    pub fn sign_of_life(&self, sources: &Sources, is_frozen: bool) -> Result<Option<String>> {
-        let is_sign = |name: &String| {
-            name.starts_with(".lck-") || ends_with(name, &[".vmx.lck", ".vmdk.lck", ".vswp"])
-        };
-        if self.is_ovf() {
-            return Ok(None);
-        }
-        let names = self.vm.disks.iter().filter_map(|disk| Some(&disk.file.as_ref()?.name));
-        // A disk in another directory may also be attached to the VM there.
-        let tops = sources.resolve_existing(&self.at, names)?;
-        for dir in [&self.at].into_iter().chain(&tops).map(Location::dir) {
-            for name in sources.names(&dir)?.into_iter().filter(is_sign) {
-                let sign = dir.join(&name).path;
-                if !is_frozen || sources.store(&dir).is_locked(&sign)? {
-                    return Ok(Some(sign));
-                }
-            }
-        }
-        Ok(None)
     }
 
     /// Its snapshots, oldest first, each with the links that it has frozen.
@@ -190,15 +172,22 @@ impl Found {
         opened.take(sources.chain(&top, file, is_running)?);
         let beside = Descriptors::of(sources, &top.dir())?;
         opened.orphans = beside.children(top.name()).map(|(child, _)| child.into()).collect();
-        if let Some(newer) = beside.successor(top.name()) {
-            bail!(
-                "the VM names {}, but {newer} has later writes to that. If they count, put that \
-                 name into {}; otherwise move the file away",
-                top.name(),
-                self.at.name()
-            );
-        }
+        let names = sources.names(&top.dir())?;
+        let unexplained = beside.unexplained(top.name(), &names);
+        let successors = beside.children(top.name()).filter(|(_, fits)| *fits);
+        let later = successors.map(|(child, _)| child).chain(unexplained);
+        opened.later = later.map(Into::into).collect();
         Ok(opened)
+    }
+
+    /// The links of each disk whose descriptors can be read, last first.
+    pub fn links(&self, sources: &Sources) -> Vec<Vec<Location>> {
+        let links = |file: &DiskFile| {
+            let top = sources.resolve(&self.at, &file.name)?;
+            let found = sources.descriptors(&top, sources.open(&top)?)?;
+            anyhow::Ok(Vec::from_iter(found.into_iter().map(|link| link.at)))
+        };
+        self.vm.disks.iter().flat_map(|disk| &disk.file).flat_map(links).collect()
     }
 
     fn chunks(&self, sources: &Sources, file: &DiskFile) -> Result<Vec<Location>> {
@@ -314,50 +303,14 @@ impl VmDisk {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
+pub(crate) mod tests {
     use super::*;
-    use crate::sources::Source;
-    use crate::store::{Entry, Store};
     use crate::testing::{Scratch, assert_fails};
 
-    fn vm_with(path: &str, disk: &str) -> Found {
+    pub fn vm_with(path: &str, disk: &str) -> Found {
         let file = Some(DiskFile { name: disk.into(), ..DiskFile::default() });
         let vm = Vm { disks: vec![lunfs_vm::Disk { file, ..Default::default() }], ..Vm::default() };
         Found { at: Location::default().join(path), vm }
-    }
-
-    #[test]
-    fn an_unreadable_directory_of_a_disk_does_not_mean_that_the_vm_is_off() {
-        let (scratch, vm) = (Scratch::new("running", "true"), vm_with("a.vmx", "other/a.vmdk"));
-        assert_eq!(vm.sign_of_life(&scratch.sources(), false).unwrap(), None);
-        scratch.run("ln -s other other");
-        assert_fails(vm.sign_of_life(&scratch.sources(), false), "needs other/a.vmdk");
-    }
-
-    #[test]
-    fn an_unreadable_lock_does_not_mean_that_the_vm_is_off() {
-        struct Failing;
-        impl Store for Failing {
-            fn shown(&self, path: &str) -> String {
-                path.into()
-            }
-
-            fn list(&self, _: &str) -> Result<BTreeSet<Entry>> {
-                Ok([Entry { name: "a.vswp".into(), is_dir: false }].into())
-            }
-
-            fn open(&self, _: &str) -> Result<Arc<dyn Blob>> {
-                bail!("timed out")
-            }
-
-            fn is_locked(&self, _: &str) -> Result<bool> {
-                bail!("timed out")
-            }
-        }
-        let sources = Sources(vec![Source::of(Failing)]);
-        assert_fails(vm_with("a.vmx", "a.vmdk").sign_of_life(&sources, true), "timed out");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod chain;
 mod header;
+mod keys;
 mod link;
 mod sparse;
 
@@ -16,6 +17,7 @@ use encoding_rs::Encoding;
 use lunfs_sys::text::from_wide_units;
 
 use self::header::{HostedHeader, decode, in_bytes};
+use self::keys::Keys;
 use crate::blob::Blob;
 use crate::detect::{Kind, kind};
 use crate::refusal::NotFound;
@@ -32,15 +34,14 @@ pub(crate) const TITLE: &str = "# Disk DescriptorFile";
 /// `parentCID` of an image without a parent.
 const NO_PARENT: &str = "ffffffff";
 
-const ENCRYPTED: &str = "it is encrypted. Decrypt it with VMware, and import that";
-
 /// A parsed descriptor.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Descriptor {
     /// It is inside its only extent.
     pub is_embedded: bool,
     /// The content ID, which changes at the first write after each open.
     pub cid: String,
+    long_cid: String,
     pub parent_cid: String,
     kind: String,
     /// Encoding of file names.
@@ -48,6 +49,13 @@ pub(crate) struct Descriptor {
     /// File name of the parent image.
     pub parent: Option<Vec<u8>>,
     pub extents: Vec<Extent>,
+    /// The bytes of the guest's sectors. A delta may leave them to its parent, like the UUID.
+    logical_sector: Option<u32>,
+    physical_sector: Option<u32>,
+    /// 32 hexadecimal digits.
+    uuid: Option<String>,
+    /// The lines that were not understood.
+    unknown: Vec<String>,
 }
 
 /// A part of the disk.
@@ -188,16 +196,9 @@ pub(crate) fn header_for_qemu(start: &[u8]) -> Vec<u8> {
 }
 
 fn parse(text: &[u8]) -> Result<Descriptor> {
-    let (text, mut is_overlay) = (text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text), false);
-    let mut found = Descriptor {
-        is_embedded: false,
-        cid: NO_PARENT.into(),
-        parent_cid: NO_PARENT.into(),
-        kind: String::new(),
-        encoding: String::new(),
-        parent: None,
-        extents: Vec::new(),
-    };
+    let (text, mut keys) = (text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text), Keys::default());
+    let mut found =
+        Descriptor { cid: NO_PARENT.into(), parent_cid: NO_PARENT.into(), ..Descriptor::default() };
     for line in text.split(|byte| matches!(byte, b'\n' | b'\r')).map(<[u8]>::trim_ascii) {
         if line.starts_with(b"#") || line.is_empty() {
             continue;
@@ -208,42 +209,17 @@ fn parse(text: &[u8]) -> Result<Descriptor> {
             let (key, value) = (line[..equals].trim_ascii(), line[equals + 1..].trim_ascii());
             let value = value.strip_prefix(b"\"").unwrap_or(value);
             let value = value.strip_suffix(b"\"").unwrap_or(value);
-            let word = || String::from_utf8_lossy(value).into_owned();
-            let key = &*key.to_ascii_lowercase();
-            match key {
-                b"cid" => found.cid = hex(&word())?,
-                b"parentcid" => found.parent_cid = hex(&word())?,
-                b"createtype" => found.kind = word(),
-                b"encoding" => found.encoding = word(),
-                b"parentfilenamehint" if !value.is_empty() => found.parent = Some(value.to_vec()),
-                // VirtualBox names a parent only so.
-                b"ddb.uuid.parent" => is_overlay = value.iter().any(|byte| !b"0-".contains(byte)),
-                // The keys of Workstation and vSphere, respectively.
-                _ if key.starts_with(b"encrypt") => bail!(ENCRYPTED),
-                b"ddb.iofilters" if word().to_ascii_lowercase().contains("crypt") => {
-                    bail!(ENCRYPTED)
-                }
-                _ => {}
-            }
+            keys.apply(&mut found, key, value)?;
         } else if line.iter().filter(|byte| **byte == b'"').count() > 1 {
             bail!("invalid extent: {:.80}", String::from_utf8_lossy(line));
+        } else {
+            found.unknown.push(String::from_utf8_lossy(line).into());
         }
     }
-    is_overlay |= found.parent_cid != NO_PARENT;
-    ensure!(
-        found.has_parent() || !is_overlay,
-        "it is a snapshot overlay but does not name its parent"
-    );
+    keys.finish(&found)?;
     let is_kind = !found.kind.is_empty() && found.kind.bytes().all(|b| b.is_ascii_alphanumeric());
     ensure!(is_kind, "createType is missing or invalid");
     Ok(found)
-}
-
-fn hex(word: &str) -> Result<String> {
-    // Xen Orchestra writes up to ten decimal digits.
-    let number =
-        u64::from_str_radix(word, 16).with_context(|| format!("{word} is not a number"))? as u32;
-    Ok(format!("{number:08x}"))
 }
 
 /// As in `RW 4192256 SPARSE "disk-s001.vmdk"` or `RW 20971520 FLAT "disk-flat.vmdk" 0`.
@@ -265,8 +241,8 @@ fn extent(line: &[u8]) -> Result<Option<Extent>> {
              export it as an OVF"
         ),
         "VMFSRDM" | "VMFSRAW" => bail!(
-            "it is a raw device mapping. Remove it from the VM, and give the LUN to the new VM, or \
-             import the LUN with `lunfs disk create --from`"
+            "it is a raw device mapping. Give its LUN to the new VM, or import that with \
+             `lunfs disk create --from`"
         ),
         "FLAT" | "VMFS" | "SPARSE" | "VMFSSPARSE" | "SESPARSE" | "ZERO" if access != "NOACCESS" => {
         }
@@ -332,6 +308,18 @@ mod tests {
             let parsed = parse(format!("createType=\"vmfs\"\n{line}\nRW 8 VMFS \"a\"").as_bytes());
             assert!(parsed.is_err_and(|why| why.to_string().contains("encrypted")), "{line}");
         }
+    }
+
+    /// Sectors of 4 KiB were skipped, and the guest looked for its partitions in the wrong place.
+    #[test]
+    fn a_line_is_understood_harmless_or_kept() {
+        let with = |lines: &str| parse(format!("{FLAT}{lines}").as_bytes());
+        let plain = with("ddb.logicalSectorSize = \"4096\"\nddb.geometry.heads=1").unwrap();
+        assert_eq!((plain.logical_sector, plain.unknown.len()), (Some(4096), 0));
+        for line in ["ddb.iofilters=cache", "isnativesnapshot=yes", "version=6", "RX 8 ZERO"] {
+            assert_eq!(with(line).unwrap().unknown, [line]);
+        }
+        assert!(with("CID=0b").is_err() && with("ddb.logicalSectorSize=520").is_err());
     }
 
     #[test]

@@ -7,18 +7,17 @@ use std::ops::Range;
 use anyhow::{Context, Result, ensure};
 use lunfs_api::source::VmwareDisk;
 use lunfs_format::{BLOCK, is_blank};
-use lunfs_image::sources::Location;
+use lunfs_image::sources::{Location, Sources};
 use lunfs_image::vmdk::Chain;
 use lunfs_mover::instant::identity_of;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE, Piece};
+use lunfs_mover::plan::digest;
 use lunfs_mover::room::Room;
 use lunfs_mover::supply;
 use lunfs_rules::image_locks::{NO_WRITER_BYTE, WRITE_BYTE};
 use lunfs_sys::ofd;
 use rustix::io::Errno;
-
-use crate::origins::Origins;
 
 /// The advice if a QEMU has the write lock of an image.
 pub const STOP_VM: &str = "Stop the VM that uses the image, or import a copy of it";
@@ -51,6 +50,31 @@ pub fn ensure_no_writer(chain: &Chain) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Identifies the state of a chain in any copy of its files.
+pub fn contents(chain: &Chain) -> String {
+    digest(&chain.content_ids())
+}
+
+/// Fails if a chain is in another state than the one that a disk was begun with.
+pub fn ensure_contents(chain: &Chain, begun_with: Option<&str>) -> Result<()> {
+    ensure!(
+        begun_with.is_none_or(|wanted| wanted == contents(chain)),
+        "its content IDs have changed, so its VM has run since, or it is another disk. Only a copy \
+         from before that can complete this disk; otherwise delete it, and import the VM again"
+    );
+    Ok(())
+}
+
+/// A warning of what the bytes of a chain alone do not keep, if anything.
+pub fn unkept(chain: &Chain) -> Option<String> {
+    let sectors = chain.sectors().filter(|sectors| sectors.logical != 512);
+    let sectors = sectors.map(|sectors| {
+        format!("sectors of {} bytes, which the new VM must be given", sectors.logical)
+    });
+    let all = Vec::from_iter(sectors.into_iter().chain(chain.doubts()));
+    (!all.is_empty()).then(|| format!("not kept: {}", all.join("; ")))
 }
 
 /// The copy of a chain onto a disk that has its first links.
@@ -146,23 +170,24 @@ pub struct Served {
 }
 
 impl Served {
-    /// Finds the chain that an import has described.
-    pub fn open(
-        VmwareDisk { sources, source, files, size, identity }: &VmwareDisk,
-    ) -> Result<Served> {
-        let sources = Origins::find(sources)?.sources;
-        let top = Vec::from_iter(
-            files.iter().map(|path| Location { source: *source, path: path.clone() }),
-        );
+    /// Finds the chain that an import has described, in the state of these `contents`.
+    pub fn open(sources: &Sources, disk: &VmwareDisk, contents: Option<&str>) -> Result<Served> {
+        let top = top_of(disk);
         let file = sources.open_joined(&top)?;
         let chain = sources.chain(&top[0], file, false)?.chain;
+        ensure_contents(&chain, contents)?;
         let found = identity_of(&chain.version());
         ensure!(
-            identity.is_none_or(|stored| stored == found),
+            disk.identity.is_none_or(|stored| stored == found),
             "the VM has changed, or this is another snapshot of its LUN"
         );
-        Ok(Served { identity: found, size: *size, chain })
+        Ok(Served { identity: found, size: disk.size, chain })
     }
+}
+
+/// The file of a disk's last link, or the chunks of that.
+pub fn top_of(VmwareDisk { source, files, .. }: &VmwareDisk) -> Vec<Location> {
+    files.iter().map(|path| Location { source: *source, path: path.clone() }).collect()
 }
 
 impl supply::Image for Served {

@@ -15,15 +15,17 @@ use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
 use lunfs_client::{background, runtime};
 use lunfs_format::SIZE_MAX;
+use lunfs_mover::room::Room;
 use lunfs_pool::disks::resize::checked_size;
 use lunfs_pool::resolve;
 use lunfs_sys::{Mount, Signals};
+use lunfs_terminal::out::errln;
 use lunfs_terminal::size::Size;
 
 use crate::image::{Image, ImportOptions, Opened, Pending, advice};
-use crate::instant;
 use crate::job::{Import, ensure_room};
 use crate::partial::ensure_no_partial;
+use crate::{chains, instant};
 
 /// A disk that is to be created.
 pub struct NewDisk {
@@ -72,7 +74,13 @@ impl NewDisk {
         is_frozen: bool,
     ) -> Result<reply::Disk> {
         let image = instant::open_stable(from, options, is_frozen)?;
-        instant::import(from, options, &self.target, self.size_for(&image)?)
+        let size = self.size_for(&image)?;
+        warn_of_losses(&image);
+        if let Err(why) = Room::beside_fills(&self.target)?.ensure(image.data_max()) {
+            errln!("it may not fit: at most, {why}");
+        }
+        let source = instant::describe(&self.target, from, options, &image)?;
+        instant::import(&source, &self.target, size)
     }
 
     /// Creates the disk as a copy of an image, and returns its size.
@@ -87,6 +95,7 @@ impl NewDisk {
                 Opened::Ready(image) => image,
             };
             let size = self.size_for(&image)?;
+            warn_of_losses(&image);
             let NewDisk { mount, target, provisioning, .. } = self;
             let import = Import { mount, target, size, provisioning, image };
             until_signal(&mut signals, move |signalled| import.run(signalled)).await.map(|()| size)
@@ -125,6 +134,10 @@ impl NewDisk {
         }
         possible_size(wanted)
     }
+}
+
+fn warn_of_losses(image: &Image) {
+    image.chain().and_then(chains::unkept).iter().for_each(|warning| errln!("{warning}"));
 }
 
 /// Ensures that a disk can have this size.

@@ -8,14 +8,18 @@ use lunfs_api::{reply, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::{control, location};
 use lunfs_image::detect::driver_of;
+use lunfs_image::given::Purpose;
+use lunfs_image::neighbours::sign_of_writer;
+use lunfs_image::sources::Location;
 use lunfs_mover::instant::{self, SourceClone, identity_of};
 use lunfs_mover::nbd;
 use lunfs_mover::supply::{self, Daemon, volume_of};
 use lunfs_sys::text::{decode, encode};
 
+use crate::chains;
 use crate::image::{Image, ImportOptions, Opened};
+use crate::origins::{self, Origins};
 use crate::source::Source;
-use crate::{chains, origins};
 
 /// An image that can be read at any offset, where it is.
 fn open(from: &Path, options: &ImportOptions) -> Result<Image> {
@@ -35,14 +39,25 @@ fn open(from: &Path, options: &ImportOptions) -> Result<Image> {
     }
 }
 
-fn origin(from: &Path, options: &ImportOptions) -> Result<(Origin, String)> {
+/// An open image as the source of a disk.
+pub fn describe(
+    disk: &Disk,
+    from: &Path,
+    options: &ImportOptions,
+    image: &Image,
+) -> Result<Description> {
     let location = if Source::by_protocol(from).is_some() {
         encode(from)
     } else {
         encode(std::path::absolute(from)?)
     };
     let (format, is_trusted) = (options.format.map(Into::into), options.is_trusted);
-    Ok((Origin::Image { location: location.clone(), format, is_trusted }, location))
+    let origin = Origin::Image { location: location.clone(), format, is_trusted };
+    Ok(Description {
+        contents: image.chain().map(chains::contents),
+        data: Some(image.data_max()),
+        ..instant::describe(disk, origin, location, None)?
+    })
 }
 
 /// Opens an image whose changes would be noticed, or that is declared to have none.
@@ -60,12 +75,10 @@ pub fn open_stable(from: &Path, options: &ImportOptions, is_frozen: bool) -> Res
 }
 
 /// Creates a disk of at least `size` bytes from an image.
-pub fn import(from: &Path, options: &ImportOptions, to: &Disk, size: u64) -> Result<reply::Disk> {
-    let (origin, name) = origin(from, options)?;
-    let source = instant::describe(to, origin, name, None)?;
+pub fn import(source: &Description, to: &Disk, size: u64) -> Result<reply::Disk> {
     let properties =
         Properties { state: SourceState::Filling, is_raw: true, ..Properties::default() };
-    let made = instant::create(to, &source, properties, || Ok(()))?;
+    let made = instant::create(to, source, properties, || Ok(()))?;
     if size > made.size {
         to.call(request::ResizeDisk { path: to.path(), size })?;
     }
@@ -76,12 +89,29 @@ pub fn import(from: &Path, options: &ImportOptions, to: &Disk, size: u64) -> Res
 pub fn moved_vm(disk: &Disk, places: &[PathBuf], is_frozen: bool) -> Result<Option<Description>> {
     // The caller opens any other place as an image, and so reports why it cannot be accessed.
     let Some(from) = places.first().filter(|place| place.exists()) else { return Ok(None) };
-    let old = disk.source()?.and_then(|needed| needed.description).map(|source| source.origin);
-    let Some(Origin::Vmware(mut vm)) = old else { return Ok(None) };
+    let Some(old) = disk.source()?.and_then(|needed| needed.description) else { return Ok(None) };
+    let Origin::Vmware(mut vm) = old.origin else { return Ok(None) };
+    let replaced = vm.sources.get(vm.source).map(|source| source.path.clone()).unwrap_or_default();
     if !origins::relocate(&mut vm, places, is_frozen)? {
         return Ok(None);
     }
-    instant::describe(disk, Origin::Vmware(vm), encode(std::path::absolute(from)?), None).map(Some)
+    let name = encode(std::path::absolute(from)?);
+    let check = || {
+        let sources = Origins::find(&vm.sources)?.sources;
+        chains::Served::open(&sources, &vm, old.contents.as_deref())?;
+        ensure_off(sign_of_writer(&sources, &chains::top_of(&vm)[0], is_frozen)?)
+    };
+    check().with_context(|| format!("cannot use {name} for {replaced}, and nothing was done"))?;
+    let new = instant::describe(disk, Origin::Vmware(vm), name, None)?;
+    Ok(Some(Description { contents: old.contents, data: old.data, ..new }))
+}
+
+fn ensure_off(sign_of_life: Option<String>) -> Result<()> {
+    let Some(sign) = sign_of_life else { return Ok(()) };
+    bail!(
+        "its VM runs, as {sign} shows. If a crash or a copy has left that file, add \
+         --source-is-frozen"
+    )
 }
 
 /// An image as the new source of a disk whose data has not all arrived.
@@ -91,9 +121,26 @@ pub fn other_image(
     options: &ImportOptions,
     is_frozen: bool,
 ) -> Result<Description> {
-    open_stable(from, options, is_frozen)?;
-    let (origin, name) = origin(from, options)?;
-    instant::describe(disk, origin, name, None)
+    let image = open_stable(from, options, is_frozen)?;
+    let old = disk.source()?.and_then(|needed| needed.description?.contents);
+    let check = || match (image.chain(), &old) {
+        (_, None) => Ok(()),
+        (Some(chain), Some(contents)) => {
+            chains::ensure_contents(chain, Some(contents))?;
+            let path = std::path::absolute(from)?;
+            let dir = Origins::open(vec![(path.with_file_name(""), None)], Purpose::Again)?;
+            let link = Location { source: 0, path: encode(path.file_name().unwrap_or_default()) };
+            ensure_off(sign_of_writer(&dir.sources, &link, is_frozen)?)
+        }
+        (None, Some(_)) if options.is_alone => Ok(()),
+        (None, Some(_)) => bail!(
+            "it has no content IDs that tell whether its VM has run since. Give the VM's directory \
+             or its descriptor; or add --from-as-is if this image is from before that"
+        ),
+    };
+    let shown = location::shown(from);
+    check().with_context(|| format!("cannot use {shown}, and nothing was done"))?;
+    describe(disk, from, options, &image)
 }
 
 /// An image behind qemu-nbd.
@@ -154,6 +201,7 @@ pub fn supply(
             if let Some(graph) = image.graph()
                 && let Some(chain) = graph.vmdk_chain()
             {
+                chains::ensure_contents(chain, source.contents.as_deref())?;
                 let identity = identity_of(&graph.stamps());
                 let served = chains::Served { chain: chain.clone(), size: chain.size(), identity };
                 return daemon.serve(&served, point, source.rate);
@@ -161,7 +209,11 @@ pub fn supply(
             let server = nbd::Server::start(&mut image.server())?;
             daemon.serve(&Served { image, server }, point, source.rate)
         }
-        Origin::Vmware(disk) => daemon.serve(&chains::Served::open(disk)?, point, source.rate),
+        Origin::Vmware(disk) => {
+            let sources = Origins::find(&disk.sources)?.sources;
+            let served = chains::Served::open(&sources, disk, source.contents.as_deref())?;
+            daemon.serve(&served, point, source.rate)
+        }
         Origin::Backup(_) => supply_backup(),
     }
 }

@@ -38,7 +38,8 @@ pub fn describe(
     name: String,
     rate: Option<u64>,
 ) -> Result<Description> {
-    Ok(Description { origin, name, disk: disk.path(), volume: volume_of(&disk.mount)?, rate })
+    let (volume, disk) = (volume_of(&disk.mount)?, disk.path());
+    Ok(Description { origin, name, disk, volume, rate, contents: None, data: None })
 }
 
 /// Sends a request that gives a disk a source. If that has certainly failed, calls `release`.
@@ -86,9 +87,10 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
     let prepare = || {
         // After the cloning, up to which a guest may have written a header.
         let is_raw = source.is_raw()?;
+        let room = Room::beside_fills(to)?;
+        let data = space_of(reader::mapped(&clone, None, 0, |run| run.data), room.unit)?;
         if !options.is_forced {
-            let (room, file) = (Room::of(to)?, clone.open(OFlags::RDONLY)?);
-            let data = space_of(reader::mapped(&clone, None, 0, |run| run.data), room.unit)?;
+            let file = clone.open(OFlags::RDONLY)?;
             room.ensure(if traits.is_thick { file.metadata()?.len() } else { data })?;
             let needed = if is_raw { Vec::new() } else { overlay::needed_by(&file)? };
             overlay::ensure_same_files(&needed, source, to)?;
@@ -103,7 +105,7 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
         let origin = Origin::Disk { path: clone.path(), id: clone.history()?.id };
         let at = snapshot.map(|name| format!("@{name}")).unwrap_or_default();
         describe(to, origin, source.shown() + &at, options.rate)
-            .map(|described| (described, is_raw))
+            .map(|described| (Description { data: Some(data), ..described }, is_raw))
     };
     let (description, is_raw) = prepare().inspect_err(|_| drop(release(&clone)))?;
     let properties =

@@ -5,11 +5,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{PoisonError, RwLock};
 
 use anyhow::Result;
+use lunfs_api::reply::DiskUsage;
+use lunfs_api::source::SourceState;
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, call, each_disk};
 use lunfs_client::failure::refused;
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
+use lunfs_sys::Mount;
+use lunfs_sys::text::encode;
 use rustix::fs::StatVfs;
+use rustix::process::geteuid;
 
 use crate::pipeline::Piece;
 
@@ -25,6 +30,8 @@ pub struct Room {
     disk: Disk,
     /// The volume allocates in multiples of this.
     pub unit: u64,
+    /// The bytes that instant disks will take.
+    promised: u64,
     /// Bytes that may be written before the next check. Each write holds it for reading.
     budget: RwLock<AtomicU64>,
 }
@@ -52,6 +59,23 @@ pub(crate) fn with_provisioning(data: u64, size: u64, versions: usize, was_alloc
     }
 }
 
+/// An estimate of the bytes that the instant disks of a volume lack. It leaves out a source of
+/// 0.5.0, and what cannot be read: damage elsewhere on a volume must not prevent a restore.
+fn still_to_arrive(mount: &Mount) -> Result<u64> {
+    let mut sum = 0;
+    each_disk(mount, &mut |listed| {
+        let is_filling = |usage: &DiskUsage| usage.source_state == Some(SourceState::Filling);
+        let Ok((path, usage)) = listed else { return Ok(()) };
+        let Some(usage) = usage.filter(is_filling) else { return Ok(()) };
+        let source = call(mount, request::SourceOf { path: encode(path) }).unwrap_or(None);
+        let data = source.and_then(|needed| needed.description?.data).unwrap_or(0);
+        // What its guest has written is not counted: that need not replace any of the data.
+        sum += data.saturating_sub(usage.kept.unwrap_or(0) + usage.shared_max.unwrap_or(0));
+        Ok(())
+    })?;
+    Ok(sum)
+}
+
 impl Room {
     /// The space on the volume of a disk, which need not exist yet.
     pub fn of(disk: &Disk) -> Result<Room> {
@@ -61,7 +85,14 @@ impl Room {
         let splits = may_split && matches!(disk.has_new_daemon(), Ok(true));
         let blocks = if splits { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;
-        Ok(Room { disk: disk.clone(), unit, budget: RwLock::default() })
+        Ok(Room { disk: disk.clone(), unit, promised: 0, budget: RwLock::default() })
+    }
+
+    /// Like [`Room::of`], without the space that the instant disks of all hosts have yet to fill.
+    /// This lists the whole volume, which only root may.
+    pub fn beside_fills(disk: &Disk) -> Result<Room> {
+        let promised = if geteuid().is_root() { still_to_arrive(&disk.mount)? } else { 0 };
+        Ok(Room { promised, ..Room::of(disk)? })
     }
 
     fn margin(volume: &StatVfs) -> u64 {
@@ -69,9 +100,9 @@ impl Room {
     }
 
     /// The bytes that may be taken. The daemon confirms a figure below `wanted`.
-    pub(crate) fn spare(&self, wanted: u64) -> Result<u64> {
+    pub fn spare(&self, wanted: u64) -> Result<u64> {
         let volume = self.disk.space()?;
-        let margin = Room::margin(&volume);
+        let margin = Room::margin(&volume) + self.promised;
         let spare = |space: StatVfs| (space.f_bavail * space.f_frsize).saturating_sub(margin);
         Ok(match spare(volume) {
             enough if wanted <= enough => enough,
@@ -87,9 +118,13 @@ impl Room {
         }
         let margin = Room::margin(&self.disk.space()?);
         let (needed, shown) = (bytes.div_ceil(1 << 20), self.disk.shown());
+        let fills = match self.promised >> 20 {
+            0 => String::new(),
+            mib => format!(", and {mib} MiB that instant disks have yet to fetch"),
+        };
         let why = format!(
             "{shown} needs {needed} MiB more, and {} MiB are free, besides {} MiB for the other \
-             disks of its volume",
+             disks of its volume{fills}",
             spare >> 20,
             margin >> 20
         );

@@ -9,7 +9,9 @@ use lunfs_api::reply::{Job, JobState};
 use lunfs_api::transfer::Traits;
 use lunfs_api::{Call, request};
 use lunfs_client::disk::Disk;
-use lunfs_format::xattr::{IMPORTED_XATTR, SHARED_XATTR, THICK_XATTR};
+use lunfs_format::xattr::{
+    CONVERSION_XATTR, IMPORTED_VM_XATTR, IMPORTED_XATTR, SHARED_XATTR, THICK_XATTR,
+};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 
 use crate::room::Room;
@@ -38,7 +40,8 @@ impl Scope {
 /// The traits of a disk. A replica has those that it will be promoted with.
 pub fn of(disk: &Disk, scope: Scope) -> Result<Traits> {
     let found = disk.handle()?.metadata()?;
-    let names = disk.xattr_names()?.into_iter().chain([IMPORTED_XATTR.into()]);
+    let of_import = [IMPORTED_XATTR, IMPORTED_VM_XATTR, CONVERSION_XATTR].map(Into::into);
+    let names = disk.xattr_names()?.into_iter().chain(of_import);
     let (mut attributes, mut bytes) = (Vec::new(), 0);
     for name in names.filter(|name| scope.includes(name)) {
         let Some(value) = disk.xattr(&name)? else { continue };

@@ -1,18 +1,21 @@
 //! The syntax of VMX and VMSD files: lines of `key = "value"`. Keys are kept in lower case.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::KEYS_MAX;
 use crate::value::{self, shown};
+use crate::{KEYS_MAX, settings};
 
 #[derive(Default)]
 pub struct Dictionary {
     values: BTreeMap<String, String>,
     /// Keys with different values, of which the last counts.
     conflicts: BTreeSet<String>,
+    /// The keys that were asked for, and whether their values were understood.
+    read: RefCell<BTreeMap<String, bool>>,
 }
 
 impl Dictionary {
@@ -36,7 +39,31 @@ impl Dictionary {
 
     /// Empty if the key is missing.
     pub fn text(&self, key: &str) -> &str {
-        self.values.get(key).map_or("", String::as_str)
+        let Some(value) = self.values.get(key) else { return "" };
+        self.read.borrow_mut().entry(key.into()).or_insert(true);
+        value
+    }
+
+    /// A keyword, which counts as understood only if it is empty or one of these.
+    pub fn choice(&self, key: &str, known: &[&str]) -> String {
+        let keyword = self.keyword(key);
+        if !keyword.is_empty() && !known.contains(&&*keyword) {
+            self.read.borrow_mut().insert(key.into(), false);
+        }
+        keyword
+    }
+
+    /// The keys that were neither understood, nor are harmless. Of a drive's key with two values,
+    /// VMware may take either.
+    pub fn unknown(&self) -> Vec<String> {
+        let read = self.read.borrow();
+        let is_unknown = |key: &String, value: &String| match read.get(key) {
+            Some(true) => self.conflicts.contains(key) && settings::is_of_drive(key),
+            Some(false) => true,
+            None => !settings::is_harmless(key, value),
+        };
+        let unknown = self.values.iter().filter(|(key, value)| is_unknown(key, value));
+        unknown.map(|(key, _)| key.clone()).collect()
     }
 
     /// For keys at which a guess could import the wrong data.

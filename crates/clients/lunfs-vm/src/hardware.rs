@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::guest::{Drivers, Guest};
 use crate::value::{self, shown};
-use crate::{Controller, Firmware, Nic, Vm};
+use crate::{Connection, Controller, Disk, Firmware, Nic, Vm};
 
 /// The family of devices that the new VM gets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,6 +19,14 @@ pub enum Devices {
     Vmware,
     /// Virtio, for a guest that has its drivers.
     Virtio,
+    /// Virtio with virtio-blk, the only one that virt-v2v makes Windows boot from.
+    Converted,
+}
+
+impl Devices {
+    pub(crate) fn is_virtio(self) -> bool {
+        matches!(self, Self::Virtio | Self::Converted)
+    }
 }
 
 /// The name, disks and networks of the new VM.
@@ -28,10 +36,12 @@ pub struct Placement {
     pub name: String,
     /// For each of [`Vm::disks`], the absolute path of a raw file, or a volume ID of Proxmox VE.
     pub disks: Vec<String>,
-    /// For each of [`Vm::nics`]; `None` is libvirt's network `default`, or `vmbr0`.
-    pub bridges: Vec<Option<String>>,
+    /// For each of [`Vm::nics`].
+    pub connections: Vec<Connection>,
     /// The family of devices.
     pub devices: Devices,
+    /// For Proxmox VE: the version of its QEMU, if that is known.
+    pub qemu: Option<(u32, u32)>,
 }
 
 /// A configuration file.
@@ -73,6 +83,8 @@ pub struct Platform {
     pub virtio: [Bus; 2],
     /// The bus of CD drives with the Q35 chipset.
     pub cd_bus: Bus,
+    /// The longest serial of a disk.
+    pub serial_max: fn(Bus) -> usize,
 }
 
 pub struct Hardware {
@@ -81,6 +93,7 @@ pub struct Hardware {
     pub sockets: u32,
     pub cores: u32,
     pub disks: Vec<Port>,
+    pub serials: Vec<Option<String>>,
     /// Indices of all disks: the firmware hides others from a boot loader that may need them.
     pub boot_order: Vec<usize>,
     pub cd_drives: Vec<Port>,
@@ -100,6 +113,7 @@ impl Platform {
         let mut lost = Vec::new();
         let bus = match (placement.devices, own) {
             (Devices::Virtio, _) => self.virtio[0],
+            (Devices::Converted, _) => Bus::VirtioBlock,
             (Devices::Vmware, Some(own)) => self.emulation(own, vm.firmware).unwrap_or_else(|| {
                 lost.push("the boot disk's controller, which has no bootable emulation".into());
                 common
@@ -107,6 +121,16 @@ impl Platform {
             _ => common,
         };
         let disks = self.disk_ports(vm, bus)?;
+        for (disk, port) in vm.disks.iter().zip(&disks) {
+            ensure!(
+                disk.sectors.logical == 512 || !matches!(port.bus, Bus::Ide | Bus::Sata),
+                "{} has sectors of {} bytes, which SATA and IDE lack: add --devices virtio or \
+                 --devices vmware",
+                disk.node,
+                disk.sectors.logical
+            );
+        }
+        let serials = self.serials(vm, &disks, &mut lost);
         let moved = vm.disks.iter().zip(&disks).filter(|(_, port)| port.bus != bus);
         let moved = moved.map(|(disk, _)| disk.node.as_str()).collect::<Vec<_>>().join(", ");
         if !moved.is_empty() {
@@ -122,10 +146,36 @@ impl Platform {
         boot_order.sort_by_key(|index| *index != vm.boot_disk);
         let model = |nic| nic_model(nic, placement.devices, guest.drivers, is_q35);
         let nics = vm.nics.iter().map(model).collect();
-        let cores =
-            Some(vm.cores_per_socket).filter(|cores| vm.cpus.is_multiple_of(*cores)).unwrap_or(1);
+        let cores = Some(vm.cores_per_socket).filter(|cores| vm.cpus.is_multiple_of(*cores));
+        let cores = cores.unwrap_or(vm.cpus);
         let sockets = vm.cpus / cores;
-        Ok(Hardware { guest, is_q35, sockets, cores, disks, boot_order, cd_drives, nics, lost })
+        Ok(Hardware {
+            guest,
+            is_q35,
+            sockets,
+            cores,
+            disks,
+            serials,
+            boot_order,
+            cd_drives,
+            nics,
+            lost,
+        })
+    }
+
+    fn serials(&self, vm: &Vm, ports: &[Port], lost: &mut Vec<String>) -> Vec<Option<String>> {
+        let serial = |(disk, port): (&Disk, &Port)| {
+            let uuid = disk.uuid.as_ref().filter(|_| disk.shows_uuid)?;
+            Some(uuid[..uuid.len().min((self.serial_max)(port.bus))].to_owned())
+        };
+        let serials = Vec::from_iter(vm.disks.iter().zip(ports).map(serial));
+        let is_cut = |(disk, serial): &(&Disk, &Option<String>)| {
+            disk.shows_uuid && (serial.is_none() || **serial != disk.uuid)
+        };
+        let cut = vm.disks.iter().zip(&serials).filter(is_cut).map(|(disk, _)| &*disk.node);
+        let cut = Vec::from_iter(cut);
+        lost.extend((!cut.is_empty()).then(|| format!("the whole serial of {}", cut.join(", "))));
+        serials
     }
 
     /// Builds of OVMF may lack the drivers of both SCSI models.
@@ -146,7 +196,7 @@ impl Platform {
 
     fn disk_ports(&self, vm: &Vm, first: Bus) -> Result<Vec<Port>> {
         let others = match first {
-            Bus::VirtioBlock | Bus::VirtioScsi => vec![self.virtio[1], Bus::Sata],
+            Bus::VirtioBlock | Bus::VirtioScsi => [&self.virtio[..], &[Bus::Sata]].concat(),
             _ => vec![Bus::Sata, Bus::Pvscsi, Bus::VirtioBlock],
         };
         let others =
@@ -167,7 +217,7 @@ impl Platform {
 
 fn nic_model(nic: &Nic, devices: Devices, drivers: Drivers, is_q35: bool) -> &'static str {
     match (devices, nic.model.as_str(), drivers) {
-        (Devices::Virtio, ..) => "virtio",
+        _ if devices.is_virtio() => "virtio",
         (Devices::Vmware, "vmxnet3", _) => "vmxnet3",
         (Devices::Vmware, "e1000e", _) => "e1000e",
         (Devices::Vmware, "vlance" | "pcnet32", _) => "pcnet",
@@ -182,15 +232,16 @@ fn nic_model(nic: &Nic, devices: Devices, drivers: Drivers, is_q35: bool) -> &'s
 fn check(vm: &Vm, placement: &Placement) -> Result<()> {
     vm.check()?;
     ensure!(placement.disks.len() == vm.disks.len(), "each disk needs one destination");
-    ensure!(placement.bridges.len() == vm.nics.len(), "each network card needs one network");
-    for bridge in placement.bridges.iter().flatten() {
-        ensure!(bridge.len() < 16 && is_word(bridge), "invalid bridge name {}", shown(bridge));
+    ensure!(placement.connections.len() == vm.nics.len(), "each network card needs one network");
+    placement.connections.iter().try_for_each(Connection::check)?;
+    for uuid in vm.disks.iter().flat_map(|disk| &disk.uuid) {
+        ensure!(is_word(uuid), "invalid serial {}", shown(uuid));
     }
     for mac in vm.nics.iter().filter_map(|nic| nic.mac.as_ref()) {
         let is_valid = value::mac(mac).is_some_and(|normal| normal.eq_ignore_ascii_case(mac));
         ensure!(is_valid, "invalid MAC address {}", shown(mac));
     }
-    for id in vm.uuid.iter().chain(&vm.generation_id) {
+    for id in vm.guest_uuid.iter().chain(&vm.generation_id) {
         let is_valid =
             value::hex_bytes(id).is_some_and(|bytes| value::uuid(bytes).eq_ignore_ascii_case(id));
         ensure!(is_valid, "invalid UUID {}", shown(id));
@@ -206,11 +257,12 @@ pub fn is_word(text: &str) -> bool {
 
 #[cfg(test)]
 pub fn example(disks: usize, prefix: &str) -> (Vm, Placement) {
-    let disk = crate::Disk { controller: Controller::Pvscsi, ..Default::default() };
+    let disk = Disk { controller: Controller::Pvscsi, ..Default::default() };
     let nics = vec![Nic { model: "vmxnet3".into(), ..Nic::default() }];
     let vm = Vm { cpus: 2, memory: 1 << 30, disks: vec![disk; disks], nics, ..Vm::default() };
     let disks = (0..disks).map(|index| format!("{prefix}/{index}.raw")).collect();
-    (vm, Placement { name: "web".into(), disks, bridges: vec![None], devices: Devices::Common })
+    let connections = vec![Connection::Default];
+    (vm, Placement { name: "web".into(), disks, connections, ..Placement::default() })
 }
 
 #[cfg(test)]
@@ -219,7 +271,12 @@ mod tests {
 
     #[test]
     fn devices_suit_guest_and_firmware() {
-        let platform = Platform { ports: |_| 4, virtio: [Bus::VirtioBlock; 2], cd_bus: Bus::Sata };
+        let platform = Platform {
+            ports: |_| 4,
+            virtio: [Bus::VirtioBlock; 2],
+            cd_bus: Bus::Sata,
+            serial_max: |_| 20,
+        };
         for (guest, firmware, devices, bus, nic) in [
             ("rhel9-64", Firmware::Bios, Devices::Common, Bus::Sata, "e1000e"),
             ("winxppro", Firmware::Bios, Devices::Common, Bus::Ide, "rtl8139"),

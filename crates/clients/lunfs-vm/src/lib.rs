@@ -2,10 +2,12 @@
 //!
 //! The crate does no I/O. Its input is untrusted: input beyond the limits below is an error, and
 //! so is XML with a DTD. Each disk of the input is in [`Vm::disks`], or is named by an error, an
-//! obstacle or a loss. These messages are printable; names and notes may hold any character.
+//! obstacle or a loss, and so is each unknown setting that may concern a disk. These messages are
+//! printable; names and notes may hold any character.
 
 #![forbid(unsafe_code)]
 
+mod bridges;
 mod dictionary;
 mod guest;
 mod hardware;
@@ -13,12 +15,16 @@ pub mod libvirt;
 mod model;
 pub mod ovf;
 pub mod proxmox;
+mod settings;
 mod value;
 pub mod vmsd;
 pub mod vmx;
 
+pub use bridges::{Connection, Mapping};
 pub use hardware::{Devices, Placement, Written};
-pub use model::{Controller, Disk, DiskFile, Firmware, Nic, Vm};
+pub use model::{Controller, Disk, DiskFile, Firmware, Nic, Obstacle, Sectors, TPM, Vm};
+pub use settings::loss;
+pub use value::unescaped;
 pub use vmsd::Snapshot;
 
 /// The longest input, in bytes.

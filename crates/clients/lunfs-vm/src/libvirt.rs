@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 
 use crate::hardware::{Bus, Hardware, Platform, Port};
 use crate::value::{plain, shown};
-use crate::{DISKS_MAX, Firmware, Nic, Placement, Vm, Written};
+use crate::{Connection, DISKS_MAX, Firmware, Nic, Placement, Sectors, Vm, Written};
 
 const PLATFORM: Platform = Platform {
     ports: |bus| match bus {
@@ -14,6 +14,10 @@ const PLATFORM: Platform = Platform {
     },
     virtio: [Bus::VirtioBlock, Bus::VirtioScsi],
     cd_bus: Bus::Sata,
+    serial_max: |bus| match bus {
+        Bus::Ide | Bus::Sata | Bus::VirtioBlock => 20,
+        Bus::LsiSas | Bus::Pvscsi | Bus::VirtioScsi => 36,
+    },
 };
 
 /// The targets of one SCSI controller; SeaBIOS scans no more on some models.
@@ -47,12 +51,16 @@ pub fn domain(vm: &Vm, placement: &Placement) -> Result<Written> {
     machine(&mut out, vm, &hardware);
     features(&mut out, vm, &hardware);
     out.line("  <devices>");
-    drives(&mut out, &hardware, &placement.disks);
-    for ((nic, model), bridge) in vm.nics.iter().zip(&hardware.nics).zip(&placement.bridges) {
-        interface(&mut out, nic, model, bridge.as_deref());
+    drives(&mut out, vm, &hardware, &placement.disks);
+    let nics = vm.nics.iter().zip(&hardware.nics).zip(&placement.connections);
+    for ((nic, model), connection) in nics {
+        interface(&mut out, nic, model, connection);
+    }
+    if vm.has_new_tpm {
+        out.line("    <tpm model='tpm-crb'><backend type='emulator' version='2.0'/></tpm>");
     }
     out.line(CONSOLES);
-    if placement.devices != crate::Devices::Virtio {
+    if !placement.devices.is_virtio() {
         out.line("    <memballoon model='none'/>");
     }
     if vm.cpus > APIC_CPUS_MAX {
@@ -71,7 +79,7 @@ fn identity(out: &mut Written, vm: &Vm, name: &str) {
     let title = vm.name.replace(['\n', '\r'], " ");
     for (tag, text) in [
         ("name", name),
-        ("uuid", vm.uuid.as_deref().unwrap_or_default()),
+        ("uuid", vm.guest_uuid.as_deref().unwrap_or_default()),
         ("genid", vm.generation_id.as_deref().unwrap_or_default()),
         ("title", if title == name { "" } else { &title }),
         ("description", &vm.notes),
@@ -79,6 +87,10 @@ fn identity(out: &mut Written, vm: &Vm, name: &str) {
         if !text.is_empty() {
             out.line(format!("  <{tag}>{}</{tag}>", escape(text)));
         }
+    }
+    if let Some(serial) = &vm.serial {
+        let entry = format!("<entry name='serial'>{}</entry>", escape(serial));
+        out.line(format!("  <sysinfo type='smbios'><system>{entry}</system></sysinfo>"));
     }
 }
 
@@ -99,6 +111,9 @@ fn machine(out: &mut Written, vm: &Vm, hardware: &Hardware) {
             out.line(format!("      <feature enabled='{enabled}' name='{feature}'/>"));
         }
         out.line("    </firmware>");
+    }
+    if vm.serial.is_some() {
+        out.line("    <smbios mode='sysinfo'/>");
     }
     out.line("  </os>");
 }
@@ -125,12 +140,21 @@ fn features(out: &mut Written, vm: &Vm, hardware: &Hardware) {
     out.line("  </clock>");
 }
 
-fn drives(out: &mut Written, hardware: &Hardware, paths: &[String]) {
+fn drives(out: &mut Written, vm: &Vm, hardware: &Hardware, paths: &[String]) {
     for (index, (port, path)) in hardware.disks.iter().zip(paths).enumerate() {
         out.line("    <disk type='file' device='disk'>");
         out.line("      <driver name='qemu' type='raw' cache='none' discard='unmap'/>");
         out.line(format!("      <source file='{}'/>", escape(path)));
         target(out, *port, index);
+        if let Some(serial) = &hardware.serials[index] {
+            out.line(format!("      <serial>{serial}</serial>"));
+        }
+        let sectors @ Sectors { logical, physical } = vm.disks[index].sectors;
+        if sectors != Sectors::default() {
+            out.line(format!(
+                "      <blockio logical_block_size='{logical}' physical_block_size='{physical}'/>"
+            ));
+        }
         let earlier = hardware.boot_order.iter().take_while(|other| **other != index).count();
         out.line(format!("      <boot order='{}'/>\n    </disk>", earlier + 1));
     }
@@ -176,14 +200,25 @@ fn letters(index: usize) -> String {
     name
 }
 
-fn interface(out: &mut Written, nic: &Nic, model: &str, bridge: Option<&str>) {
-    let (kind, source) = bridge.map_or(("network", "default"), |name| ("bridge", name));
+fn interface(out: &mut Written, nic: &Nic, model: &str, connection: &Connection) {
+    let (kind, source, tag) = match connection {
+        Connection::Bridge { name, tag } => ("bridge", Some(&**name), *tag),
+        Connection::Default => ("network", Some("default"), None),
+        // A tap device that belongs to no bridge.
+        Connection::Down => ("ethernet", None, None),
+    };
     out.line(format!("    <interface type='{kind}'>"));
     if let Some(mac) = &nic.mac {
         out.line(format!("      <mac address='{mac}'/>"));
     }
-    out.line(format!("      <source {kind}='{source}'/>\n      <model type='{model}'/>"));
-    if nic.is_disconnected {
+    if let Some(source) = source {
+        out.line(format!("      <source {kind}='{source}'/>"));
+    }
+    out.line(format!("      <model type='{model}'/>"));
+    if let Some(tag) = tag {
+        out.line(format!("      <vlan><tag id='{tag}'/></vlan>"));
+    }
+    if nic.is_disconnected || *connection == Connection::Down {
         out.line("      <link state='down'/>");
     }
     out.line("    </interface>");
@@ -204,7 +239,23 @@ mod tests {
         assert_eq!(find("title").text(), Some("a <b>"));
         assert_eq!(find("description").text(), Some("]]>&\n\u{fffd}\u{fffd}"));
         assert_eq!(find("source").attribute("file"), Some("/it's/0.raw"));
-        assert!(domain(&vm, &Placement { bridges: vec![Some("a'".into())], ..placement }).is_err());
+        let connections = vec![Connection::Bridge { name: "a'".into(), tag: None }];
+        assert!(domain(&vm, &Placement { connections, ..placement }).is_err());
+    }
+
+    #[test]
+    fn a_disk_keeps_its_sectors_and_as_much_of_its_serial_as_its_bus_has_room_for() {
+        let (mut vm, placement) = example(1, "");
+        let uuid = "6000c29".to_owned() + &"a".repeat(25);
+        (vm.disks[0].uuid, vm.disks[0].shows_uuid) = (Some(uuid.clone()), true);
+        let cut = domain(&vm, &placement).unwrap();
+        assert!(cut.text.contains(&format!(">{uuid:.20}<")) && cut.lost[0].contains("serial"));
+        vm.disks[0].sectors = Sectors { logical: 4096, physical: 4096 };
+        assert!(domain(&vm, &placement).is_err());
+        let whole = domain(&vm, &Placement { devices: crate::Devices::Vmware, ..placement });
+        let Written { text, lost } = whole.unwrap();
+        assert!(text.contains(&uuid) && text.contains("logical_block_size='4096'"), "{text}");
+        assert!(lost.is_empty());
     }
 
     #[test]

@@ -1,14 +1,19 @@
 //! The model of a VM, and the rules and messages that both readers share.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use lunfs_sys::text::hex;
 
+use crate::guest::Guest;
 use crate::value::{self, shown};
 use crate::{CPUS_MAX, DISKS_MAX, FILE_NAME_MAX, MEMORY_MAX, NICS_MAX};
 
 /// VMware's default, in MiB.
 pub(crate) const DEFAULT_MEMORY: u64 = 32;
+/// The name of a VM's TPM among its devices.
+pub const TPM: &str = "tpm";
 pub(crate) const RESERVATIONS: &str = "reservations and limits of resources";
 
 /// A VM as its source describes it.
@@ -22,11 +27,15 @@ pub struct Vm {
     pub guest_os: String,
     /// The BIOS UUID as vSphere shows it.
     pub uuid: Option<String>,
+    /// The same as its guest shows it.
+    pub guest_uuid: Option<String>,
+    /// The serial number of the machine.
+    pub serial: Option<String>,
     /// The generation ID, in the byte order with which QEMU shows the guest the same value.
     pub generation_id: Option<String>,
     /// The number of CPUs.
     pub cpus: u32,
-    /// Ignored unless it divides `cpus`.
+    /// All CPUs share one socket unless this divides `cpus`.
     pub cores_per_socket: u32,
     /// In bytes.
     pub memory: u64,
@@ -44,8 +53,34 @@ pub struct Vm {
     pub nics: Vec<Nic>,
     /// Settings and devices that an import does not keep.
     pub lost: Vec<String>,
-    /// Reasons that prevent an import, each with its remedy.
-    pub obstacles: Vec<String>,
+    /// It gets a new, empty TPM.
+    pub has_new_tpm: bool,
+    /// Reasons that prevent an import.
+    pub obstacles: Vec<Obstacle>,
+}
+
+/// A reason that prevents an import.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Obstacle {
+    /// The device without which it ends, if any: a drive such as `scsi0:1`, or [`TPM`].
+    pub device: Option<String>,
+    /// The cause, and its remedy.
+    pub text: String,
+}
+
+/// The sizes of a disk's sectors, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sectors {
+    /// The unit of its addresses.
+    pub logical: u32,
+    /// The unit that it writes atomically.
+    pub physical: u32,
+}
+
+impl Default for Sectors {
+    fn default() -> Self {
+        Self { logical: 512, physical: 512 }
+    }
 }
 
 /// The firmware of a VM.
@@ -90,6 +125,12 @@ pub struct Disk {
     pub capacity: Option<u64>,
     /// The disk's controller in the source.
     pub controller: Controller,
+    /// Its sectors. Those of a VMX are in the descriptor of the disk.
+    pub sectors: Sectors,
+    /// Its guest sees the UUID of the disk as its serial.
+    pub shows_uuid: bool,
+    /// That UUID, in 32 hexadecimal digits, once the descriptor has told it.
+    pub uuid: Option<String>,
 }
 
 /// The image of a disk.
@@ -158,9 +199,9 @@ pub struct Nic {
     pub is_disconnected: bool,
 }
 
-/// A reason that prevents an import.
+/// The cause of an obstacle.
 #[derive(Clone, Copy)]
-pub(crate) enum Obstacle {
+pub(crate) enum Cause {
     RawDevice,
     Encryption,
     Tpm,
@@ -169,30 +210,32 @@ pub(crate) enum Obstacle {
     Parent,
     Url,
     PersistentMemory,
+    Arm,
 }
 
-impl Obstacle {
+impl Cause {
     fn text(self) -> &'static str {
         match self {
             Self::RawDevice => {
-                "is a raw device mapping or SCSI passthrough device; remove it from the VM, or \
-                 replace it with a copy from `vmkfstools -i`"
+                "is a raw device mapping or SCSI passthrough device; add --omit DEVICE, and give \
+                 its LUN to the new VM"
             }
             Self::Encryption => "is encrypted; decrypt it in VMware",
             Self::Tpm => {
-                "has a TPM, whose keys cannot be imported; suspend BitLocker and other users of \
-                 the TPM, then remove it in VMware"
+                "has a TPM, whose keys cannot be imported; suspend BitLocker or have its recovery \
+                 key at hand, and add --new-tpm or --omit DEVICE"
             }
             Self::Shared => {
-                "is a shared disk (multi-writer or bus sharing); remove it from the VM, and \
-                 import it once with `lunfs disk create --from`"
+                "is a shared disk (multi-writer or bus sharing); add --omit DEVICE, and import it \
+                 once with `lunfs disk create --from`"
             }
             Self::Suspended => "is suspended; resume it in VMware, and shut it down",
             Self::Parent => "has a parent disk (parentRef); export the VM again with whole disks",
             Self::Url => "has a URL as its file; download the file, and put its name in the OVF",
             Self::PersistentMemory => {
-                "has persistent memory (NVDIMM); copy its data to a disk, and remove it in VMware"
+                "has persistent memory; copy its data to a disk, and add --omit DEVICE"
             }
+            Self::Arm => "is for Arm; import its disks with `lunfs disk create --from`",
         }
     }
 }
@@ -202,8 +245,67 @@ impl Vm {
         self.lost.push(phrase.into());
     }
 
-    pub(crate) fn refuse(&mut self, subject: &str, obstacle: Obstacle) {
-        self.obstacles.push(format!("{subject} {}", obstacle.text()));
+    /// Adds an obstacle of the whole VM.
+    pub(crate) fn refuse(&mut self, cause: Cause) {
+        let device = match cause {
+            Cause::Tpm => Some(TPM),
+            Cause::PersistentMemory => Some("nvdimm"),
+            Cause::RawDevice => Some("passthrough"),
+            _ => None,
+        };
+        let subject = if matches!(cause, Cause::RawDevice) { "a device" } else { "the VM" };
+        self.add_obstacle(subject, device, cause);
+    }
+
+    pub(crate) fn refuse_drive(&mut self, node: &str, cause: Cause) {
+        self.add_obstacle(node, Some(node), cause);
+    }
+
+    fn add_obstacle(&mut self, subject: &str, device: Option<&str>, cause: Cause) {
+        let text = format!("{subject} {}", cause.text().replace("DEVICE", device.unwrap_or("")));
+        let obstacle = Obstacle { device: device.map(Into::into), text };
+        if !self.obstacles.contains(&obstacle) {
+            self.obstacles.push(obstacle);
+        }
+    }
+
+    /// Leaves a disk out, or a device that is an obstacle. Returns whether the VM had it.
+    pub fn omit(&mut self, device: &str) -> bool {
+        let had_obstacle = self.end_obstacles_of(device);
+        let index = self.disks.iter().position(|disk| disk.node == device);
+        if let Some(index) = index {
+            self.disks.remove(index);
+            self.boot_disk = match self.boot_disk.cmp(&index) {
+                Ordering::Less => self.boot_disk,
+                Ordering::Equal => 0,
+                Ordering::Greater => self.boot_disk - 1,
+            };
+        }
+        let had = had_obstacle || index.is_some();
+        match device {
+            _ if !had => {}
+            TPM => {
+                self.lose("the TPM: BitLocker asks for its recovery key, unless it is suspended");
+            }
+            _ => self.lose(format!("the device {device}, with all its data")),
+        }
+        had
+    }
+
+    /// Replaces its TPM, if it has one.
+    pub fn renew_tpm(&mut self) {
+        if self.end_obstacles_of(TPM) {
+            self.has_new_tpm = true;
+            self.lose(
+                "the keys in the TPM: BitLocker asks for its recovery key, unless it is suspended",
+            );
+        }
+    }
+
+    fn end_obstacles_of(&mut self, device: &str) -> bool {
+        let count = self.obstacles.len();
+        self.obstacles.retain(|obstacle| obstacle.device.as_deref() != Some(device));
+        self.obstacles.len() < count
     }
 
     pub(crate) fn add_nic(&mut self, address: &str, nic: Nic) {
@@ -211,21 +313,29 @@ impl Vm {
         if mac.is_none() && !address.is_empty() {
             self.lose(format!("the invalid MAC address {}", shown(address)));
         }
-        self.nics.push(Nic { mac, ..nic });
+        self.nics.push(Nic { mac, network: value::unescaped(&nic.network), ..nic });
     }
 
-    /// VMware puts the bytes into SMBIOS as they are. Guests read the first three fields as
-    /// little-endian if SMBIOS has version 2.7, while QEMU's guests see the UUID as it is written.
-    pub(crate) fn set_uuid(&mut self, text: &str, has_smbios_2_7: bool) {
+    /// Sets the UUID as both the source and the guest show it, and returns its bytes.
+    pub(crate) fn set_uuid(&mut self, text: &str) -> Option<[u8; 16]> {
         let bytes = value::hex_bytes(text).filter(|bytes| *bytes != [0; 16]);
-        self.uuid = bytes.map(value::uuid);
-        match bytes {
-            Some(bytes) if has_smbios_2_7 => {
-                self.lose(format!("the UUID's byte order (the guest saw {})", value::guid(bytes)));
-            }
-            None if !text.is_empty() => self.lose(format!("the invalid UUID {}", shown(text))),
-            _ => {}
+        (self.uuid, self.guest_uuid) = (bytes.map(value::uuid), bytes.map(value::uuid));
+        if bytes.is_none() && !text.is_empty() {
+            self.lose(format!("the invalid UUID {}", shown(text)));
         }
+        bytes
+    }
+
+    /// VMware puts the bytes into SMBIOS as they are, and derives the serial from them. Windows
+    /// reads the first three fields as little-endian, and so do all guests if SMBIOS has version
+    /// 2.7. QEMU's guests see a UUID as it is written.
+    pub(crate) fn set_vmware_uuid(&mut self, text: &str, has_smbios_2_7: bool) {
+        let Some(bytes) = self.set_uuid(text) else { return };
+        if has_smbios_2_7 || Guest::new(&self.guest_os).is_windows {
+            self.guest_uuid = Some(value::guid(bytes));
+        }
+        let half = |half: &[u8]| Vec::from_iter(half.chunks(1).map(hex)).join(" ");
+        self.serial = Some(format!("VMware-{}-{}", half(&bytes[..8]), half(&bytes[8..])));
     }
 
     /// Completes a VM that was read. Without a boot order, VMware's BIOS tries IDE first.
@@ -236,10 +346,9 @@ impl Vm {
         if self.firmware != Firmware::Bios {
             self.lose("UEFI variables (boot entries and custom keys)");
         }
-        for list in [&mut self.lost, &mut self.obstacles] {
-            let mut seen = BTreeSet::new();
-            list.retain(|phrase| seen.insert(phrase.clone()));
-        }
+        self.name = value::unescaped(&self.name);
+        let mut seen = BTreeSet::new();
+        self.lost.retain(|phrase| seen.insert(phrase.clone()));
         Ok(self)
     }
 

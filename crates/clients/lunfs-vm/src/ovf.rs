@@ -2,6 +2,7 @@
 
 mod disks;
 mod items;
+mod unknown;
 mod xml;
 
 use anyhow::{Context as _, Result, ensure};
@@ -10,9 +11,10 @@ use self::disks::Storage;
 use self::items::Item;
 use self::xml::{Node, attribute, attribute_at, text_at};
 use crate::guest::Guest;
-use crate::model::{DEFAULT_MEMORY, Obstacle, RESERVATIONS};
+use crate::model::{Cause, DEFAULT_MEMORY, RESERVATIONS};
 use crate::value::{self, boolean, first_of, shown};
-use crate::{Firmware, Nic, VMS_MAX, Vm};
+use crate::vmx::AUTOMATIC_TOPOLOGY;
+use crate::{Firmware, Nic, VMS_MAX, Vm, settings};
 
 /// Returns at least one VM, in the order of the file. Their names need not be unique.
 pub fn parse(bytes: &[u8]) -> Result<Vec<Vm>> {
@@ -53,15 +55,20 @@ fn read_vm(system: Node, option: &str, storage: &mut Storage) -> Result<Vm> {
         has_local_time: Guest::new(&guest_os).is_windows,
         guest_os,
         cpus: 1,
-        cores_per_socket: 1,
         memory: DEFAULT_MEMORY << 20,
         ..Vm::default()
     };
     let items = items::read(section, option)?;
-    for item in items.iter().filter(|item| !disks::is_disk(item)) {
-        add_item(&mut vm, item)?;
-    }
-    let ids = storage.attach(&mut vm, &items)?;
+    let mut devices = Vec::from_iter(items.iter().filter(|item| !disks::is_disk(item)));
+    // vCloud Director exports network cards in any order.
+    let address = |item: &Item| item.text("addressonparent").parse().unwrap_or(u32::MAX);
+    devices.sort_by_key(|item| (item.kind() == "10").then(|| address(item)));
+    devices.into_iter().try_for_each(|item| add_item(&mut vm, item))?;
+    let mut skipped = unknown::sections(system, section);
+    let ids = storage.attach(&mut vm, &items, &mut skipped)?;
+    skipped.sort();
+    skipped.dedup();
+    vm.lost.extend(settings::loss("unknown settings", &skipped));
     add_vmware(&mut vm, section);
     if let Some(machine) = xml::children(system, "Machine").next() {
         add_virtualbox(&mut vm, machine);
@@ -74,7 +81,7 @@ fn read_vm(system: Node, option: &str, storage: &mut Storage) -> Result<Vm> {
         vm.lose("the start order of the vApp");
     }
     if inherits("EncryptionSection") {
-        vm.refuse("the VM", Obstacle::Encryption);
+        vm.refuse(Cause::Encryption);
     }
     let mut order =
         xml::children(system, "BootOrderSection").map(|node| attribute(node, "instanceId"));
@@ -103,14 +110,14 @@ fn add_item(vm: &mut Vm, item: &Item) -> Result<()> {
     let model = item.model();
     let quantity = item.text("virtualquantity");
     match item.kind() {
-        _ if model.contains("tpm") => vm.refuse("the VM", Obstacle::Tpm),
+        _ if model.contains("tpm") => vm.refuse(Cause::Tpm),
         _ if model == "vmware.nvdimm.controller" || model == "vmware.vmci" => {}
-        _ if model.contains("nvdimm") => vm.refuse("the VM", Obstacle::PersistentMemory),
-        _ if model.contains("scsi.passthr") => vm.refuse("a device", Obstacle::RawDevice),
+        _ if model.contains("nvdimm") => vm.refuse(Cause::PersistentMemory),
+        _ if model.contains("scsi.passthr") => vm.refuse(Cause::RawDevice),
         _ if model.contains("pci.passthr") => vm.lose("PCI passthrough devices"),
         "3" => {
             vm.cpus = value::number("the CPU item", quantity)?.unwrap_or(vm.cpus);
-            vm.cores_per_socket = item.text("corespersocket").parse().unwrap_or(1);
+            vm.cores_per_socket = item.text("corespersocket").parse().unwrap_or(0);
         }
         "4" => {
             let units = first_of([item.text("allocationunits"), "MiB"]);
@@ -148,12 +155,23 @@ fn add_vmware(vm: &mut Vm, section: Node) {
     let is_secure = secure.iter().any(|key| settings.is_true(key));
     vm.firmware = Firmware::new(&settings.keyword("firmware"), is_secure);
     let family = text_at(section, "System/VirtualSystemType").to_ascii_lowercase();
-    let is_recent =
-        family.strip_prefix("vmx-").and_then(|version| version.parse().ok()) >= Some(13);
-    let has_smbios_2_7 = boolean(settings.text("acpi.smbiosversion2.7")).unwrap_or(is_recent);
-    vm.set_uuid(settings.text("uuid"), has_smbios_2_7);
+    let version = family.strip_prefix("vmx-").and_then(|version| version.parse::<u32>().ok());
+    let has_smbios_2_7 = boolean(settings.text("acpi.smbiosversion2.7"));
+    vm.set_vmware_uuid(settings.text("uuid"), has_smbios_2_7.unwrap_or(version >= Some(13)));
+    if vm.cores_per_socket == 0 {
+        let is_fixed = version.is_some_and(|version| version < AUTOMATIC_TOPOLOGY);
+        let chosen = settings.text("cpuid.corespersocket.cookie").parse();
+        vm.cores_per_socket = chosen.unwrap_or(is_fixed.into());
+    }
+    for index in 0..vm.disks.len() {
+        let node = vm.disks[index].node.clone();
+        vm.disks[index].shows_uuid = node.starts_with("nvme")
+            || node.starts_with("scsi") && settings.is_true("disk.enableuuid");
+        if settings.keyword(&format!("{node}.sharing")).contains("multi") {
+            vm.refuse_drive(&node, Cause::Shared);
+        }
+    }
     for (key, phrase) in [
-        ("disk.enableuuid", "disk serial numbers"),
         ("nestedhvenabled", "the setting for nested virtualisation"),
         ("cpuhotaddenabled", "hot-add of CPUs and memory"),
         ("memoryhotaddenabled", "hot-add of CPUs and memory"),
@@ -166,12 +184,12 @@ fn add_vmware(vm: &mut Vm, section: Node) {
 
 fn add_virtualbox(vm: &mut Vm, machine: Node) {
     let keyword = |path, name| attribute_at(machine, path, name).to_ascii_lowercase();
-    vm.set_uuid(first_of([&keyword("Hardware", "uuid"), attribute(machine, "uuid")]), false);
+    vm.set_uuid(first_of([&keyword("Hardware", "uuid"), attribute(machine, "uuid")]));
     vm.firmware = Firmware::new(&keyword("Hardware/Firmware", "type"), false);
     let clocks = ["Hardware/RTC", "Hardware/Platform/RTC", "Platform/RTC"];
     vm.has_local_time &= clocks.iter().all(|clock| keyword(clock, "localOrUTC") != "utc");
     if !matches!(keyword("Hardware/TrustedPlatformModule", "type").as_str(), "" | "none") {
-        vm.refuse("the VM", Obstacle::Tpm);
+        vm.refuse(Cause::Tpm);
     }
     let mut adapters = xml::all(machine, "Hardware/Network/Adapter");
     adapters.retain(|adapter| boolean(attribute(*adapter, "enabled")) == Some(true));
@@ -208,6 +226,43 @@ mod tests {
         assert!(vm.lost.iter().any(|loss| loss.contains("spare")));
     }
 
+    /// Exports of vCloud Director had their networks swapped.
+    #[test]
+    fn cards_are_in_the_order_of_their_addresses() {
+        let card = |at| {
+            format!(
+                "<Item><AddressOnParent>{at}</AddressOnParent><Connection>n%2f{at}</Connection>\
+                 <ResourceType>10</ResourceType></Item>"
+            )
+        };
+        let cards = [10, 2, 0].map(card).concat() + "<Config key='firmware'";
+        let vm = parse(OVF.replace("<Config key='firmware'", &cards).as_bytes()).unwrap().remove(0);
+        assert_eq!(Vec::from_iter(vm.nics.iter().map(|nic| &nic.network)), ["n/0", "n/2", "n/10"]);
+    }
+
+    #[test]
+    fn what_concerns_a_disk_is_understood_or_named() {
+        let with = |old: &str, new: &str| {
+            parse(OVF.replace(old, &format!("{new}{old}")).as_bytes()).unwrap().remove(0)
+        };
+        let item = "<HostResource>ovf:/disk/a";
+        for (old, new, name) in [
+            ("fileRef", "offset='1' ", "Disk/offset"),
+            ("href", "cipher='x' ", "File/cipher"),
+            (item, "<Config key='backing.filter' value='x'/>", "backing.filter"),
+            ("<ProductSection>", "<OverlaySection/>", "OverlaySection"),
+            ("<Config", "<ExtraConfig key='scsi0:0.redo' value='x'/>", "scsi0:0.redo"),
+        ] {
+            assert!(with(old, new).lost.concat().contains(name), "{name}");
+        }
+        let optional = with("<ProductSection>", "<OverlaySection required='false'/>");
+        assert!(!optional.lost.concat().contains("unknown"));
+        let native = with(item, "<Config key='virtualDiskFormat' value='native_4k'/>");
+        assert_eq!(native.disks[0].sectors.logical, 4096);
+        let shared = with("<Config", "<ExtraConfig key='scsi0:0.sharing' value='multi-writer'/>");
+        assert!(shared.obstacles[0].text.contains("shared"));
+    }
+
     #[test]
     fn refusals_name_the_cause() {
         for (old, new, cause) in [
@@ -220,8 +275,8 @@ mod tests {
             ("<Envelope>", &"<a b='/>'><!--</a>-->".repeat(50_000), "levels"),
         ] {
             let result = parse(OVF.replace(old, new).as_bytes());
-            let text =
-                result.map_or_else(|why| format!("{why:#}"), |vms| vms[0].obstacles.concat());
+            let text = result
+                .map_or_else(|why| format!("{why:#}"), |vms| format!("{:?}", vms[0].obstacles));
             assert!(text.contains(cause), "{cause}: {text}");
         }
         assert!((0..OVF.len()).all(|len| parse(&OVF.as_bytes()[..len]).is_err()));

@@ -102,3 +102,9 @@ pub fn plain(text: &str) -> String {
     let is_control = |c: char| c.is_control() && c != '\n' && c != '\t';
     text.replace(|c| is_control(c) || c == '\u{fffe}' || c == '\u{ffff}', "\u{fffd}")
 }
+
+/// Decodes a name of vSphere's inventory, which escapes three characters.
+pub fn unescaped(name: &str) -> String {
+    let escapes = [("%2f", "/"), ("%2F", "/"), ("%5c", "\\"), ("%5C", "\\"), ("%25", "%")];
+    escapes.iter().fold(name.into(), |name, (escape, plain)| name.replace(escape, plain))
+}

@@ -6,9 +6,29 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::dictionary::Dictionary;
 use crate::guest::Guest;
-use crate::model::{DEFAULT_MEMORY, Obstacle, RESERVATIONS};
+use crate::model::{Cause, DEFAULT_MEMORY, RESERVATIONS};
 use crate::value::{self, first_of, shown};
-use crate::{Controller, Disk, DiskFile, Firmware, Nic, Vm};
+use crate::{Controller, Disk, DiskFile, Firmware, Nic, Vm, settings};
+
+/// From this hardware version on, vSphere chooses the cores of a socket when the VM starts.
+pub(crate) const AUTOMATIC_TOPOLOGY: u32 = 20;
+
+const DEVICE_TYPES: [&str; 12] = [
+    "disk",
+    "plaindisk",
+    "scsi-harddisk",
+    "ata-harddisk",
+    "cdrom-image",
+    "cdrom-raw",
+    "atapi-cdrom",
+    "scsi-cdrom",
+    "scsi-passthru",
+    "scsi-passthru-rdm",
+    "scsi-nonpassthru-rdm",
+    "rawdisk",
+];
+const MODES: [&str; 4] =
+    ["persistent", "independent-persistent", "nonpersistent", "independent-nonpersistent"];
 
 /// Reads a VM. A raw device mapping may show only in the descriptor of its disk.
 pub fn parse(bytes: &[u8]) -> Result<Vm> {
@@ -32,25 +52,36 @@ pub fn parse(bytes: &[u8]) -> Result<Vm> {
     let order = keys.keyword("bios.hddorder");
     let find = |node: &str| vm.disks.iter().position(|disk| disk.node == node.trim());
     let boot_disk = order.split(',').take(crate::DISKS_MAX).find_map(find);
+    vm.lost.extend(settings::loss("unknown settings", &keys.unknown()));
     vm.finish(boot_disk)
 }
 
 fn machine(keys: &Dictionary) -> Result<Vm> {
     let guest_os = keys.keyword("guestos");
+    let version = keys.number::<u32>("virtualhw.version")?;
+    let chosen = keys.number("cpuid.corespersocket.cookie")?;
+    let default = chosen.unwrap_or(u32::from(version < Some(AUTOMATIC_TOPOLOGY)));
+    let cores = keys.number("cpuid.corespersocket")?;
     let mut vm = Vm {
         name: keys.text("displayname").into(),
         notes: keys.text("annotation").into(),
         generation_id: generation_id(keys),
         cpus: keys.number("numvcpus")?.unwrap_or(1),
-        cores_per_socket: keys.number("cpuid.corespersocket")?.unwrap_or(1),
+        cores_per_socket: match cores {
+            Some(0) => chosen.unwrap_or(0),
+            cores => cores.unwrap_or(default),
+        },
         memory: keys.number("memsize")?.unwrap_or(DEFAULT_MEMORY).saturating_mul(1 << 20),
         firmware: Firmware::new(&keys.keyword("firmware"), keys.is_true("uefi.secureboot.enabled")),
         has_local_time: Guest::new(&guest_os).is_windows && keys.text("rtc.difffromutc") != "0",
         guest_os,
         ..Vm::default()
     };
-    let is_recent = keys.number::<u32>("virtualhw.version")? >= Some(13);
-    vm.set_uuid(keys.text("uuid.bios"), keys.flag("acpi.smbiosversion2.7").unwrap_or(is_recent));
+    let has_smbios_2_7 = keys.flag("acpi.smbiosversion2.7").unwrap_or(version >= Some(13));
+    vm.set_vmware_uuid(keys.text("uuid.bios"), has_smbios_2_7);
+    if !keys.text("serialnumber").is_empty() {
+        vm.serial = Some(keys.text("serialnumber").into());
+    }
     Ok(vm)
 }
 
@@ -69,7 +100,7 @@ fn present<'a>(keys: &'a Dictionary, prefix: &str) -> Result<Vec<&'a str>> {
 
 fn add_drive(vm: &mut Vm, keys: &Dictionary, bus: &str, node: &str) -> Result<()> {
     let Some((adapter, _)) = node.split_once(':') else { return Ok(()) };
-    let kind = keys.keyword(&format!("{node}.devicetype"));
+    let kind = keys.choice(&format!("{node}.devicetype"), &DEVICE_TYPES);
     let file = keys.text(&format!("{node}.filename"));
     let has_suffix = |suffix| file.to_ascii_lowercase().ends_with(suffix);
     let is_drive = has_suffix("auto detect") || keys.is_true(&format!("{node}.autodetect"));
@@ -80,7 +111,7 @@ fn add_drive(vm: &mut Vm, keys: &Dictionary, bus: &str, node: &str) -> Result<()
             vm.lose(format!("the detached disk {} at {node}", shown(file)));
         }
     } else if ["passthru", "rdm", "rawdisk"].iter().any(|word| kind.contains(word)) {
-        vm.refuse(node, Obstacle::RawDevice);
+        vm.refuse_drive(node, Cause::RawDevice);
     } else if is_cd {
         ensure!(!is_disk, "the CD drive has the disk {}; correct its deviceType", shown(file));
         vm.cd_drives += 1;
@@ -90,7 +121,8 @@ fn add_drive(vm: &mut Vm, keys: &Dictionary, bus: &str, node: &str) -> Result<()
     } else {
         let file = Some(DiskFile::new(keys.unambiguous(&format!("{node}.filename"))?)?);
         let controller = Controller::new(bus, &keys.keyword(&format!("{adapter}.virtualdev")));
-        vm.disks.push(Disk { node: node.into(), file, capacity: None, controller });
+        let shows_uuid = bus == "nvme" || bus == "scsi" && keys.is_true("disk.enableuuid");
+        vm.disks.push(Disk { node: node.into(), file, controller, shows_uuid, ..Disk::default() });
         vm.check()?;
         add_disk_settings(vm, keys, adapter, node);
     }
@@ -110,13 +142,12 @@ fn is_attached(keys: &Dictionary, adapter: &str, node: &str, is_disk: bool) -> R
 }
 
 fn add_disk_settings(vm: &mut Vm, keys: &Dictionary, adapter: &str, node: &str) {
-    let sharing = keys.keyword(&format!("{adapter}.sharedbus"));
-    if matches!(sharing.as_str(), "virtual" | "physical")
-        || keys.keyword(&format!("{node}.sharing")).contains("multi")
-    {
-        vm.refuse(node, Obstacle::Shared);
+    let bus = keys.choice(&format!("{adapter}.sharedbus"), &["none", "virtual", "physical"]);
+    let sharing = keys.choice(&format!("{node}.sharing"), &["none", "sharingnone", "multi-writer"]);
+    if matches!(bus.as_str(), "virtual" | "physical") || sharing.contains("multi") {
+        vm.refuse_drive(node, Cause::Shared);
     }
-    if keys.keyword(&format!("{node}.mode")).contains("nonpersistent") {
+    if keys.choice(&format!("{node}.mode"), &MODES).contains("nonpersistent") {
         vm.lose(format!("the nonpersistent mode of {node}"));
     }
     if !keys.text(&format!("{node}.redo")).is_empty() {
@@ -124,9 +155,6 @@ fn add_disk_settings(vm: &mut Vm, keys: &Dictionary, adapter: &str, node: &str) 
     }
     if value::is_positive(keys.text(&format!("sched.{node}.throughputcap"))) {
         vm.lose(RESERVATIONS);
-    }
-    if keys.is_true("disk.enableuuid") || node.starts_with("nvme") {
-        vm.lose("disk serial numbers");
     }
 }
 
@@ -151,22 +179,20 @@ fn add_nic(vm: &mut Vm, keys: &Dictionary, name: &str) {
 fn add_obstacles(vm: &mut Vm, keys: &Dictionary) -> Result<()> {
     let has = |key| !keys.text(key).is_empty();
     let encryption = ["encryption.keysafe", "encryption.data", "encryption.bundle"];
-    for (applies, obstacle) in [
-        (encryption.into_iter().any(has), Obstacle::Encryption),
-        (keys.is_true("vtpm.present"), Obstacle::Tpm),
-        (has("checkpoint.vmstate"), Obstacle::Suspended),
-        (
-            present(keys, "nvdimm")?.iter().any(|name| name.contains(':')),
-            Obstacle::PersistentMemory,
-        ),
+    let is_encrypted = encryption.map(has).contains(&true);
+    // A TPM makes VMware encrypt the VM's own files. An encrypted disk says so in its descriptor.
+    let has_tpm = keys.is_true("vtpm.present");
+    let has_nvdimm = present(keys, "nvdimm")?.iter().any(|name| name.contains(':'));
+    for (applies, cause) in [
+        (is_encrypted && !has_tpm, Cause::Encryption),
+        (has_tpm, Cause::Tpm),
+        (has("checkpoint.vmstate"), Cause::Suspended),
+        (has_nvdimm, Cause::PersistentMemory),
+        (vm.guest_os.starts_with("arm-"), Cause::Arm),
     ] {
         if applies {
-            vm.refuse("the VM", obstacle);
+            vm.refuse(cause);
         }
-    }
-    if vm.guest_os.starts_with("arm-") {
-        vm.obstacles
-            .push("the VM is for Arm; import its disks with `lunfs disk create --from`".into());
     }
     Ok(())
 }
@@ -238,7 +264,8 @@ mod tests {
             vm.genid=-2\nvm.genidX=1\nethernet0.present=1\nethernet0.address=02:00:00:00:00:AB";
         let vm = with(text).unwrap();
         assert_eq!(vm.uuid.unwrap(), "00010203-0405-0607-0809-0a0b0c0d0e0f");
-        assert!(vm.lost[0].contains("03020100-0504-0706-0809"));
+        assert_eq!(vm.guest_uuid.unwrap(), "03020100-0504-0706-0809-0a0b0c0d0e0f");
+        assert_eq!(vm.serial.unwrap(), "VMware-00 01 02 03 04 05 06 07-08 09 0a 0b 0c 0d 0e 0f");
         assert_eq!(vm.generation_id.unwrap(), "fffffffe-ffff-ffff-0100-000000000000");
         assert_eq!(vm.nics[0].mac.as_deref(), Some("02:00:00:00:00:ab"));
     }
@@ -254,7 +281,50 @@ mod tests {
             ("checkpoint.vmState=a.vmss", "suspended"),
             ("nvdimm0:0.present=true", "persistent memory"),
         ] {
-            assert!(with(line).unwrap().obstacles[0].contains(cause), "{line}");
+            assert!(with(line).unwrap().obstacles[0].text.contains(cause), "{line}");
         }
+    }
+
+    #[test]
+    fn an_obstacle_ends_with_its_device() {
+        let tpm = "vtpm.present=true\nencryption.keySafe=x\nencryption.data=y";
+        let lines = format!("{}{tpm}\nscsi0:2.sharing=multi-writer", disk("ide0:0"));
+        let mut vm = with(&lines).unwrap();
+        assert!(!vm.omit("scsi0:1") && vm.omit("scsi0:2"));
+        vm.renew_tpm();
+        assert_eq!((vm.obstacles.len(), vm.disks.len(), vm.boot_disk), (0, 1, 0));
+        assert!(vm.has_new_tpm && vm.lost.concat().contains("BitLocker"));
+    }
+
+    /// vSphere 8 names the cores only in a cookie, and each CPU became a socket.
+    #[test]
+    fn the_cores_of_a_socket_are_those_that_vsphere_has_chosen() {
+        for (lines, cores) in [
+            ("virtualHW.version=19", 1),
+            ("virtualHW.version=20", 0),
+            ("virtualHW.version=20\ncpuid.coresPerSocket.cookie=4", 4),
+            ("cpuid.coresPerSocket=0\ncpuid.coresPerSocket.cookie=4", 4),
+            ("cpuid.coresPerSocket=2\ncpuid.coresPerSocket.cookie=4", 2),
+        ] {
+            assert_eq!(with(lines).unwrap().cores_per_socket, cores, "{lines}");
+        }
+    }
+
+    #[test]
+    fn a_key_is_understood_harmless_or_named() {
+        for line in [
+            "scsi0:2.filters=cache",
+            "scsi0:2.mode=undoable",
+            "scsi0:2.deviceType=tape",
+            "scsi0:2.mode=nonpersistent\nscsi0:2.mode=persistent",
+            "usb:1.fileName=b.vmdk",
+            "workingDir=/other",
+            "flash0.present=true",
+        ] {
+            let key = line.split('=').next().unwrap().to_lowercase();
+            assert!(with(line).unwrap().lost.concat().contains(&key), "{line}");
+        }
+        let harmless = "scsi0:2.ctkEnabled=true\nsched.scsi0:2.shares=normal\npciBridge4.x=1";
+        assert_eq!(with(harmless).unwrap().lost, [""; 0]);
     }
 }

@@ -209,24 +209,14 @@ struct Walk<'a> {
     inode: &'a Inode,
     map: Map,
     claims: Claims,
-    /// The entries within the file, and the unzeroed ones among them.
+    /// The entries of its map, and the unzeroed ones among them.
     used: u64,
     unzeroed: u64,
-    /// The most that it can have after its end, where ESXi allocates in advance.
-    spare: u64,
 }
 
 impl<'a> Walk<'a> {
     fn new(space: &'a Space, inode: &'a Inode) -> Walk<'a> {
-        Walk {
-            space,
-            inode,
-            map: Map::default(),
-            claims: Claims::default(),
-            used: 0,
-            unzeroed: 0,
-            spare: 0,
-        }
+        Walk { space, inode, map: Map::default(), claims: Claims::default(), used: 0, unzeroed: 0 }
     }
 
     fn run(&mut self, is_new: &mut dyn FnMut(u64) -> bool) -> Result<()> {
@@ -236,7 +226,7 @@ impl<'a> Walk<'a> {
             _ if inode.kind == Kind::RawDevice => {
                 bail!("it is a raw device mapping. Import its LUN with `lunfs disk create --from`")
             }
-            _ if size == 0 => return Ok(()),
+            _ if size == 0 && used == 0 => return Ok(()),
             RESIDENT if size <= inode.data.len() as u64 => {
                 let from = inode.location.offset + layout.lock + ATTRIBUTES_LEN;
                 self.map.runs.push(Run { at: 0, len: size, from });
@@ -266,7 +256,7 @@ impl<'a> Walk<'a> {
             [("blocks", self.used, used), ("unzeroed blocks", self.unzeroed, unzeroed)]
         {
             require!(
-                (found..=found + self.spare).contains(&counted),
+                found == counted,
                 "its map has {found} {what}, but ESXi has counted {counted}"
             );
         }
@@ -289,10 +279,6 @@ impl<'a> Walk<'a> {
             };
             let block = first + index * span;
             if raw == 0 {
-                continue;
-            }
-            if block * self.inode.block >= self.inode.size {
-                self.spare += span;
                 continue;
             }
             match layout.address(raw)? {
@@ -339,6 +325,8 @@ impl<'a> Walk<'a> {
             }
             _ => bail!(refusal(format!("its byte {at} is in the wrong kind of block"))),
         };
+        // ESXi allocates in advance, but writes nothing there.
+        require!(at < self.inode.size, "it has data after its end, at its byte {at}");
         Run { at, len: len.min(self.inode.size - at), from }.append_to(&mut self.map.runs);
         Ok(())
     }

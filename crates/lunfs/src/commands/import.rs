@@ -1,33 +1,33 @@
-//! `lunfs import`: lists the VMs of VMware on LUNs, in directories and in OVAs, and imports one.
+//! `lunfs import`: lists the VMs of VMware on LUNs, in directories and in OVAs, and imports them.
 
 pub mod files;
 pub mod report;
+pub mod several;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use lunfs_api::reply::JobKind;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_image::given::Purpose;
-use lunfs_image::survey::{Found, Survey};
+use lunfs_image::survey::Found;
 use lunfs_import::origins::Origins;
-use lunfs_import::vm::VmImport;
-use lunfs_import::vm::choice::choose;
-use lunfs_import::vm::inspect::Inspected;
-use lunfs_import::vm::layout::{Choices, Layout};
+use lunfs_import::vm::inspect::{Adjustments, Inspected, Omission};
+use lunfs_import::vm::inventory::{Inventory, is_same};
+use lunfs_import::vm::order::{Ids, Mode, Order};
+use lunfs_import::vm::{VmImport, convert, ids};
 use lunfs_mover::job::Pace;
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
-use lunfs_terminal::time::ms;
-use lunfs_vm::Devices;
+use lunfs_vm::{Devices, Mapping, TPM};
 
 use self::report::{Imported, Listed, Listing};
+use self::several::Batch;
 use super::transfer;
 
 /// The exit code after the frozen links of a running VM.
@@ -39,10 +39,13 @@ pub struct Options {
     /// Each LUN of a VMFS datastore, or a directory, OVA, OVF or VMX. It is only read
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<PathBuf>,
-    /// The VM, by its name or its file. It may be omitted if there is only one
+    /// A VM, by its name or its file; can be repeated. It may be omitted if there is only one
     #[arg(long, value_name = "NAME|FILE")]
-    vm: Option<String>,
-    /// Import it below this directory of a volume or pool. Without this, the VMs are listed
+    vm: Vec<String>,
+    /// Import all VMs of the sources, one after the other. A failure stops no other
+    #[arg(long, requires = "to", conflicts_with_all = ["vm", "name"])]
+    all: bool,
+    /// Import below this directory of a volume or pool. Without this, the VMs are listed
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
     /// Where the datastore /vmfs/volumes/NAME is mounted, if the VM refers to it; can be repeated
@@ -51,20 +54,48 @@ pub struct Options {
     /// The new name of the VM [default: its name in VMware]
     #[arg(long, requires = "to", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
-    /// Write a configuration of Proxmox VE with this ID, instead of a domain of libvirt
+    /// Write a configuration of Proxmox VE with this ID, instead of a domain of libvirt. Several
+    /// VMs get the free IDs from this one on
     #[arg(long, value_name = "ID", requires_all = ["to", "storage"])]
     #[arg(value_parser = clap::value_parser!(u32).range(100..1_000_000_000))]
     vmid: Option<u32>,
     /// With --vmid: the storage of Proxmox VE whose path is --to
     #[arg(long, value_name = "ID", requires = "vmid")]
     storage: Option<String>,
-    /// The bridge for the cards in a network of VMware, or for all others; can be repeated
-    /// [default: libvirt's network `default`, or vmbr0]
-    #[arg(long, value_name = "[NETWORK=]BRIDGE", requires = "to")]
+    /// The bridge and VLAN for the cards in a network of VMware, or for all others; can be
+    /// repeated. Other cards stay down [default for one VM with one network: libvirt's network
+    /// `default`, or vmbr0]
+    #[arg(long, value_name = "[NETWORK=]BRIDGE[,tag=VLAN]", requires = "to")]
     bridge: Vec<String>,
+    /// A file with a value of --bridge in each line
+    #[arg(long, value_name = "FILE", requires = "to")]
+    bridges_from: Option<PathBuf>,
+    /// Leave out a disk such as scsi0:1, or a device or file that an obstacle names; can be
+    /// repeated. Among several VMs, only `tpm` needs no VM
+    #[arg(long, value_name = "[VM=]DEVICE")]
+    omit: Vec<String>,
+    /// Give a VM that has a TPM an empty one. BitLocker then asks for its recovery key, unless it
+    /// is suspended
+    #[arg(long)]
+    new_tpm: bool,
     /// Its disk controllers and network cards
     #[arg(long, value_enum, value_name = "KIND", default_value = "common", requires = "to")]
     devices: Hardware,
+    /// Snapshot the disks, have virt-v2v install the virtio drivers in the guest, and give it
+    /// virtio devices. A failure rolls the disks back
+    #[arg(long, requires = "to", conflicts_with_all = ["devices", "instant"])]
+    convert: bool,
+    /// Copy what can be copied, also of a running VM, and make NAME-test from clones of that, with
+    /// its cards down. The import without this option then copies only the rest
+    #[arg(long, requires = "to", conflicts_with = "instant")]
+    test: bool,
+    /// With --test and --vmid: the ID of the test, or the first of several
+    #[arg(long, value_name = "ID", requires_all = ["test", "vmid"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(100..1_000_000_000))]
+    test_vmid: Option<u32>,
+    /// Only show what each VM would become, its obstacles, and the space that all need
+    #[arg(long, requires = "to", conflicts_with = "no_wait")]
+    dry_run: bool,
     /// Keep the snapshots that its current state builds on
     #[arg(long, requires = "to")]
     snapshots: bool,
@@ -142,85 +173,153 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
-    let Survey { vms, skipped } = Survey::of(&origins.sources)?;
-    let chosen = choose(origins, &vms, options.vm.as_deref());
+    let inventory = &Inventory::of(origins)?;
+    let chosen = options.choose(inventory);
     if chosen.is_err() || options.to.is_none() {
-        skipped.iter().for_each(|why| errln!("skipped: {why}"));
+        inventory.skipped.iter().for_each(|why| errln!("skipped: {why}"));
     }
-    let inspect = |found| Inspected::of(origins, found, options.source_is_frozen);
-    match (&options.to, &chosen?[..]) {
-        (Some(to), [found]) => import(options, &inspect(found), &resolve::name(to)),
-        (Some(_), several) => {
-            let shown = |found: &&Found| {
-                format!("{:?} ({})", found.vm.name, origins.sources.shown(&found.at))
-            };
-            let some = Vec::from_iter(several.iter().take(5).map(shown)).join(", ");
-            bail!("{} VMs match, such as {some}: give one name or file to --vm", several.len())
+    let chosen = chosen?;
+    let adjustments = options.adjustments(inventory, chosen.len())?;
+    let Some(to) = &options.to else {
+        out::is_only_result();
+        let vms =
+            chosen.iter().map(|found| Listed::of(&Inspected::of(inventory, found, &adjustments)));
+        match options.json {
+            true => out::json(Listing { vms: vms.collect(), skipped: inventory.skipped.clone() }),
+            false => vms.for_each(|vm| vm.print()),
         }
-        (None, all) => {
-            out::is_only_result();
-            let vms = all.iter().map(|found| Listed::of(&inspect(found)));
-            match options.json {
-                true => out::json(Listing { vms: vms.collect(), skipped }),
-                false => vms.for_each(|vm| vm.print()),
-            }
-            Ok(ExitCode::SUCCESS)
-        }
+        return Ok(ExitCode::SUCCESS);
+    };
+    let order = &options.order(resolve::name(to), adjustments)?;
+    warn_of_unknown_networks(inventory, &order.map);
+    let first = Ids { own: options.vmid, test: options.test_vmid };
+    if !order.is_batch && !options.dry_run {
+        let inspected = Inspected::of(inventory, chosen[0], &order.adjustments);
+        return import(&VmImport::of(inspected, order, first)?, options);
+    }
+    let skipped = if options.all { inventory.skipped.clone() } else { Vec::new() };
+    Batch::new(inventory, order, first, options.dry_run).run(&chosen, skipped, options.json)
+}
+
+/// One map serves all datastores, so this is no error.
+fn warn_of_unknown_networks(inventory: &Inventory<'_>, map: &[Mapping]) {
+    let cards = || inventory.vms.iter().flat_map(|found| &found.vm.nics);
+    let mut unknown = Vec::from_iter(map.iter().flat_map(|mapping| &mapping.network));
+    unknown.retain(|network| cards().all(|nic| nic.network != **network));
+    if !unknown.is_empty() {
+        errln!("no VM of the sources has a card in {unknown:?}");
     }
 }
 
 impl Options {
-    fn choices(&self, to: &Path) -> Result<Choices<'_>> {
+    fn is_batch(&self) -> bool {
+        self.all || self.vm.len() > 1
+    }
+
+    fn choose<'a>(&self, inventory: &'a Inventory<'_>) -> Result<Vec<&'a Found>> {
+        let find = |wanted| match self.to.is_some() && !self.all {
+            true => inventory.one(wanted).map(|found| vec![found]),
+            false => inventory.matching(wanted),
+        };
+        let mut chosen = if self.vm.is_empty() { find(None)? } else { Vec::new() };
+        for wanted in &self.vm {
+            let mut found = find(Some(wanted))?;
+            found.retain(|new| !chosen.iter().any(|earlier| is_same(earlier, new)));
+            chosen.extend(found);
+        }
+        Ok(chosen)
+    }
+
+    fn adjustments<'a>(
+        &'a self,
+        inventory: &'a Inventory<'_>,
+        vms: usize,
+    ) -> Result<Adjustments<'a>> {
+        let omission = |text: &'a String| {
+            let (vm, device) = text.rsplit_once('=').unzip();
+            let device = device.unwrap_or(text);
+            ensure!(
+                vm.is_some() || device == TPM || vms == 1 && !self.all,
+                "there are several VMs, so name one: --omit 'VM={device}'"
+            );
+            Ok(Omission { of: vm.map(|vm| inventory.one(Some(vm))).transpose()?, device })
+        };
+        Ok(Adjustments {
+            is_frozen: self.source_is_frozen,
+            omitted: self.omit.iter().map(omission).collect::<Result<_>>()?,
+            renews_tpm: self.new_tpm,
+            with_snapshots: self.snapshots,
+        })
+    }
+
+    fn map(&self) -> Result<Vec<Mapping>> {
+        let read = |path: &PathBuf| std::fs::read_to_string(path).context(encode(path));
+        let text = self.bridges_from.as_ref().map(read).transpose()?.unwrap_or_default();
+        let mut lines = Vec::from_iter(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+        lines.retain(|line| !line.is_empty() && !line.starts_with('#'));
+        ensure!(self.bridges_from.is_none() || !lines.is_empty(), "--bridges-from names no bridge");
+        let parse = |text: &str| text.parse().with_context(|| format!("cannot use {text:?}"));
+        lines.into_iter().chain(self.bridge.iter().map(String::as_str)).map(parse).collect()
+    }
+
+    fn order<'a>(&'a self, to: PathBuf, adjustments: Adjustments<'a>) -> Result<Order<'a>> {
+        ensure!(!self.is_batch() || self.name.is_none(), "--name is for one VM");
+        let is_distinct = self.test_vmid.is_some() && self.test_vmid != self.vmid;
+        ensure!(!self.test || self.vmid.is_none() || is_distinct, "give --test-vmid another ID");
         let devices = match self.devices {
+            _ if self.convert => convert::program().map(|_| Devices::Converted)?,
             Hardware::Common => Devices::Common,
             Hardware::Vmware => Devices::Vmware,
             Hardware::Virtio => Devices::Virtio,
         };
-        let proxmox = self.storage.as_deref().zip(self.vmid);
-        let to = to.canonicalize().or_else(|_| std::path::absolute(to))?;
-        Ok(Choices { to, name: self.name.as_deref(), proxmox, bridges: &self.bridge, devices })
+        let mode = match (self.instant, self.test) {
+            (true, _) => Mode::Instant,
+            (_, true) => Mode::Test,
+            _ => Mode::Copy,
+        };
+        let mut options = transfer::options(self.rate, "the same command resumes the import")?;
+        options.is_forced = self.force;
+        Ok(Order {
+            to: to.canonicalize().or_else(|_| std::path::absolute(&to))?,
+            name: self.name.as_deref(),
+            storage: self.storage.as_deref(),
+            qemu: self.vmid.and_then(|_| ids::installed_qemu()),
+            map: self.map()?,
+            is_batch: self.is_batch(),
+            devices,
+            mode,
+            adjustments,
+            verifies: !self.no_verify,
+            options,
+        })
     }
 }
 
-fn import(options: &Options, vm: &Inspected<'_>, to: &Path) -> Result<ExitCode> {
-    let began = Instant::now();
-    let name = &vm.found.vm.name;
-    ensure!(
-        vm.obstacles.is_empty(),
-        "nothing of {name:?} was imported: {}",
-        vm.obstacles.join("; ")
-    );
-    let layout = &Layout::of(&vm.found.vm, options.choices(to)?).context("nothing was imported")?;
-    let mut mover = transfer::options(options.rate, "the same command resumes the import")?;
-    mover.is_forced = options.force;
-    let Options { instant: is_instant, snapshots: with_snapshots, .. } = *options;
-    let verifies = !options.no_verify;
-    let outcome =
-        VmImport { vm, layout, is_instant, with_snapshots, verifies, options: mover }.run()?;
-    outcome.warnings.iter().for_each(|warning| errln!("{warning}"));
-    let mut lost = [&vm.lost[..], &layout.written.lost].concat();
-    let left = vm.snapshots().into_iter().filter(|_| !with_snapshots);
-    lost.extend(left.map(|snapshot| format!("the snapshot {snapshot:?} (see --snapshots)")));
-    let result = Imported {
-        name: name.clone(),
-        config: vm.sign_of_life.is_none().then(|| encode(&layout.config)),
-        disks: layout.disks.iter().map(encode).collect(),
-        lost,
-        transferred: outcome.bytes,
-        duration_ms: ms(began.elapsed()),
+fn import(import: &VmImport<'_>, options: &Options) -> Result<ExitCode> {
+    let result = Imported::by_running(import)?;
+    let code = if result.config.is_some() { ExitCode::SUCCESS } else { UNFINISHED.into() };
+    let (name, seconds) = (&result.name, result.duration_ms as f64 / 1000.0);
+    let took = format!("{} in {seconds:.1} s", Size(result.transferred));
+    let state = match &import.vm.sign_of_life {
+        _ if options.json => {
+            out::json(result);
+            return Ok(code);
+        }
+        _ if options.test => format!(
+            "has a test without a network ({took}); remove that VM and its disks when you are done"
+        ),
+        Some(sign) => {
+            outln!(
+                "the frozen links of {name:?} are copied ({took}). It still runs, as {sign} shows: \
+                 keep its snapshots, shut it down, and repeat this command"
+            );
+            return Ok(code);
+        }
+        None if options.instant => {
+            "can start; keep its source until `lunfs disk fill` returns for each disk".into()
+        }
+        None => format!("is imported ({took})"),
     };
-    let took = format!("{} in {:.1} s", Size(outcome.bytes), began.elapsed().as_secs_f64());
-    match &vm.sign_of_life {
-        _ if options.json => out::json(result),
-        Some(sign) => outln!(
-            "the frozen links of {name:?} are copied ({took}). It still runs, as {sign} shows: \
-             keep its snapshots, shut it down, and repeat this command"
-        ),
-        None if is_instant => result.print(
-            "can start; keep its source until `lunfs disk fill` returns for each disk",
-            layout,
-        ),
-        None => result.print(&format!("is imported ({took})"), layout),
-    }
-    Ok(if vm.sign_of_life.is_some() { UNFINISHED.into() } else { ExitCode::SUCCESS })
+    result.print(&format!("{name} {state}"), true);
+    Ok(code)
 }

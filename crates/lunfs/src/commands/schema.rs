@@ -90,6 +90,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     import::files::Sum,
     import::report::Listing,
     import::report::Imported,
+    import::several::Results,
     sharing::Settings,
     snapshot::Creation,
     snapshot::Deletion,
@@ -319,7 +320,7 @@ mod tests {
         root.build();
         walk(&root, "", &mut found);
         // Each has another output.
-        let modes = ["to", "files", "extract", "sha256"];
+        let modes = ["to", "all", "files", "extract", "sha256"];
         found.extend(modes.map(|mode| (format!("import --{mode}"), true)));
         found
     }

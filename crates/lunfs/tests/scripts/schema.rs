@@ -350,10 +350,11 @@ fn run_imports(all: &mut Comparison<'_>) {
     Vm::create(&all.fixture.0.join("old/web"), vec![vec![1; 4096]]).snapshot(Delta::Se, |_| {});
     crate::lines::ok(all.fixture, "cd old; touch a.ova a.vmx; echo firmware=efi >>web/web.vmx");
     all.run(&["import old", "import --to a old --vm web"]);
+    all.run_with_code("import --all --to a old --vmid 100 --storage ds --bridge br0,tag=2", 1);
     all.run(&["import --files old", "import --sha256 a.ova old"]);
     all.run(&["import --extract a.ova --output ova old"]);
     all.run_job("import --no-wait --to a old --vm web --name again");
-    crate::lines::ok(all.fixture, "rm -r a/web a/again");
+    crate::lines::ok(all.fixture, "rm -r a/web a/again a/images");
 }
 
 fn run_backup_commands(all: &mut Comparison<'_>) {

@@ -35,6 +35,12 @@ pub struct Description {
     pub volume: String,
     /// The most bytes per second, other than those that a guest waits for.
     pub rate: Option<u64>,
+    /// For a chain of VMDKs: a hash of its content IDs and lengths, which any copy of it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<String>,
+    /// An estimate of the space that all its data takes on the volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data: Option<u64>,
 }
 
 /// The kinds of sources.

@@ -47,6 +47,10 @@ pub const ORIGINAL_XATTR: &[u8] = b"trusted.lunfs-original";
 pub const TOGETHER_XATTR: &[u8] = b"trusted.lunfs-together";
 /// The identity of the VM from which a disk was imported.
 pub const IMPORTED_XATTR: &[u8] = b"trusted.lunfs-imported";
+/// The same for that VM in any state, by which a repeated import finds its ID.
+pub const IMPORTED_VM_XATTR: &[u8] = b"trusted.lunfs-imported-vm";
+/// On the first disk of an imported VM: the snapshot from before an unfinished conversion.
+pub const CONVERSION_XATTR: &[u8] = b"trusted.lunfs-conversion";
 /// On the target of a move: the path of the source, until that is deleted.
 pub const PREDECESSOR_XATTR: &[u8] = b"trusted.lunfs-predecessor";
 /// Set on a disk whose move has left a symbolic link, so that each later move leaves one too.

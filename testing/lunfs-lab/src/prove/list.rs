@@ -379,6 +379,20 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: vmware::run,
     },
     Scenario {
+        name: "vmware-wave",
+        about: "one command imports 20 VMs, although it is killed twice",
+        plan: Plan::takes(2),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: vmware::wave::run,
+    },
+    Scenario {
+        name: "virt-v2v",
+        about: "an imported Debian is converted by virt-v2v, and boots from virtio",
+        plan: Plan::takes(15),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: vmware::conversion::run,
+    },
+    Scenario {
         name: "vmfs",
         about: "each file of a VMFS datastore equals what dissect.vmfs reads",
         plan: Plan::takes(8),

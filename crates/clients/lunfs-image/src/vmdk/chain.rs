@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use lunfs_vm::Sectors;
 
 use super::Descriptor;
 use super::link::Link;
@@ -104,6 +105,40 @@ impl Chain {
         words.join(" ")
     }
 
+    /// Like [`Chain::version`], but the same for each copy of its files. It tells only the changes
+    /// that VMware or QEMU have made.
+    pub fn content_ids(&self) -> String {
+        let of_link = |link: &Arc<Link>| {
+            let Descriptor { cid, long_cid, .. } = &link.descriptor;
+            let lengths = String::from_iter(link.files().map(|file| format!("+{}", file.size())));
+            format!("{cid}/{long_cid}/{}{lengths} ", link.size)
+        };
+        self.0.iter().map(of_link).collect()
+    }
+
+    /// The value of the last link that has one.
+    fn inherited<T>(&self, value: impl Fn(&Descriptor) -> Option<T>) -> Option<T> {
+        self.0.iter().rev().find_map(|link| value(&link.descriptor))
+    }
+
+    /// The sectors that its guest has seen, if a descriptor names them.
+    pub fn sectors(&self) -> Option<Sectors> {
+        let logical = self.inherited(|descriptor| descriptor.logical_sector);
+        let physical = self.inherited(|descriptor| descriptor.physical_sector);
+        let (physical, logical) = (physical.max(logical)?, logical.unwrap_or(512));
+        Some(Sectors { logical, physical })
+    }
+
+    /// Its UUID, in 32 hexadecimal digits.
+    pub fn uuid(&self) -> Option<String> {
+        self.inherited(|descriptor| descriptor.uuid.clone())
+    }
+
+    /// What may have changed its bytes, and is not read.
+    pub fn doubts(&self) -> Vec<String> {
+        self.0.iter().flat_map(|link| link.doubts()).collect()
+    }
+
     /// Fails if a link was modified since it was opened.
     pub fn ensure_unchanged(&self) -> Result<()> {
         self.files().try_for_each(Blob::ensure_unchanged)
@@ -111,7 +146,12 @@ impl Chain {
 
     /// Checks all tables, and estimates the bytes of data in all links.
     pub fn check(&self) -> Result<u64> {
-        self.0.iter().map(|link| link.check()).sum()
+        Ok(self.check_each()?.iter().sum())
+    }
+
+    /// Like [`Chain::check`], with the bytes of each link.
+    pub fn check_each(&self) -> Result<Vec<u64>> {
+        self.0.iter().map(|link| link.check()).collect()
     }
 
     /// The first offset from `at` on at which it may differ from its prefix of `since` links, or

@@ -34,7 +34,7 @@ pub struct HostedHeader {
     _redundant_directory_offset: U64,
     pub directory_offset: U64,
     _overhead: U64,
-    _is_unclean: u8,
+    pub is_unclean: u8,
     pub line_ends: [u8; 4],
     pub compression: U16,
 }
@@ -66,7 +66,7 @@ const _: () = {
 pub struct EsxHeader {
     _magic: [u8; 4],
     pub version: U32,
-    _flags: U32,
+    pub flags: U32,
     pub capacity: U32,
     pub grain_size: U32,
     pub directory_offset: U32,

@@ -80,6 +80,21 @@ impl Link {
         })
     }
 
+    /// What may have changed its bytes, and is not read.
+    pub fn doubts(&self) -> Vec<String> {
+        let of_descriptor = format!("unknown settings of {}", self.file.shown());
+        let unclean = self.parts.iter().filter_map(|(_, part)| match part {
+            Part::Sparse(Sparse { file, is_unclean: true, .. }) => {
+                Some(format!("any last writes to {}, which was not closed cleanly", file.shown()))
+            }
+            _ => None,
+        });
+        lunfs_vm::loss(&of_descriptor, &self.descriptor.unknown)
+            .into_iter()
+            .chain(unclean)
+            .collect()
+    }
+
     /// Fails if its only flat file is longer. Other kinds of descriptors select parts of files.
     pub fn ensure_whole_file(&self) -> Result<()> {
         let kind = self.descriptor.kind.to_ascii_lowercase();

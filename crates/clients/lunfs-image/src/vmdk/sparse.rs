@@ -57,6 +57,8 @@ pub struct Sparse {
     pub file: Arc<dyn Blob>,
     /// Bytes of its part of the disk.
     pub size: u64,
+    /// Workstation has not closed it, so its tables may lack the last writes.
+    pub is_unclean: bool,
     kind: Kind,
     /// Bytes of a grain.
     grain: u64,
@@ -115,6 +117,8 @@ impl Sparse {
     fn hosted(file: Arc<dyn Blob>, mut header: HostedHeader) -> Result<Sparse> {
         const HAS_LINE_ENDS: u32 = 1;
         const IS_COMPRESSED: u32 = 1 << 16;
+        // A reader may ignore the low half, and the flag of markers.
+        const UNKNOWN: u32 = !0 << 18;
         let is_binary = header.flags.get() & HAS_LINE_ENDS == 0 || header.line_ends == *b"\n \r\n";
         ensure!(is_binary, damaged(&*file, "a transfer has converted its line ends"));
         if header.directory_offset.get() == IN_FOOTER {
@@ -124,11 +128,13 @@ impl Sparse {
             ensure!(header.magic == *b"KDMV", Reason::Truncated.error(message));
         }
         let algorithm = header.compression.get();
-        ensure_known(&*file, header.version.get() <= 3 && algorithm <= 1)?;
+        let has_known_flags = header.flags.get() & UNKNOWN == 0;
+        ensure_known(&*file, header.version.get() <= 3 && algorithm <= 1 && has_known_flags)?;
         let is_compressed = algorithm == 1 || header.flags.get() & IS_COMPRESSED != 0;
         Ok(Sparse {
             file,
             size: in_bytes(header.capacity),
+            is_unclean: header.is_unclean != 0,
             kind: Kind::Hosted { is_compressed },
             grain: in_bytes(header.grain_size),
             directory: in_bytes(header.directory_offset),
@@ -137,11 +143,14 @@ impl Sparse {
     }
 
     fn esx(file: Arc<dyn Blob>, header: &EsxHeader) -> Result<Sparse> {
-        ensure_known(&*file, header.version.get() == 1)?;
+        // The next flag marks an inconsistent file.
+        const HARMLESS: u32 = 3;
+        ensure_known(&*file, header.version.get() == 1 && header.flags.get() & !HARMLESS == 0)?;
         ensure_clean(&*file, header.is_unclean.get() == 0)?;
         Ok(Sparse {
             file,
             size: u64::from(header.capacity.get()) * SECTOR,
+            is_unclean: false,
             kind: Kind::Esx,
             grain: u64::from(header.grain_size.get()) * SECTOR,
             directory: u64::from(header.directory_offset.get()) * SECTOR,
@@ -150,13 +159,14 @@ impl Sparse {
     }
 
     fn se(file: Arc<dyn Blob>, header: &SeHeader) -> Result<Sparse> {
+        // ESXi 8 writes 0x200 where earlier versions write 0.
+        let has_known_reserve = matches!(header.reserved.map(u64::from), [0 | 0x200, 0, 0, 0]);
         let is_known = header.version.get() == 0x2_0000_0001
-&& header.grain_size.get() == 8
-&& header.table_size.get() == 64
-&& header.flags.get() == 0
-// ESXi 8 writes 0x200 where earlier versions write 0.
-&& matches!(header.reserved.map(u64::from), [0 | 0x200, 0, 0, 0])
-&& header.padding.iter().all(|byte| *byte == 0);
+            && header.grain_size.get() == 8
+            && header.table_size.get() == 64
+            && header.flags.get() == 0
+            && has_known_reserve
+            && header.padding.iter().all(|byte| *byte == 0);
         ensure_known(&*file, is_known)?;
         let (at, len) = (in_bytes(header.volatile_header_offset), size_of::<SeVolatileHeader>());
         let volatile: SeVolatileHeader = decode(&file.bytes(at, len, "header")?);
@@ -173,6 +183,7 @@ impl Sparse {
         Ok(Sparse {
             file,
             size: in_bytes(header.capacity),
+            is_unclean: false,
             kind: Kind::Se { tables, grains },
             grain: in_bytes(header.grain_size),
             directory,

@@ -101,6 +101,11 @@ impl Image {
         self.graph.as_ref()
     }
 
+    /// Its links, if they are all local VMDKs.
+    pub fn chain(&self) -> Option<&lunfs_image::vmdk::Chain> {
+        self.graph.as_ref()?.vmdk_chain()
+    }
+
     /// A qemu-nbd for it.
     pub fn server(&self) -> Command {
         self.source.server(self.format)

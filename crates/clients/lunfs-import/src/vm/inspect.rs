@@ -2,14 +2,39 @@
 
 use anyhow::{Context, Result, ensure};
 use lunfs_format::SIZE_MAX;
-use lunfs_image::sources::Location;
+use lunfs_image::sources::{Location, Sources};
 use lunfs_image::survey::{Found, VmDisk};
-use lunfs_mover::plan::digest;
+use lunfs_mover::plan::{TEMPORARY, digest};
 use lunfs_terminal::size::Size;
+use lunfs_vm::{TPM, Vm};
 
+use super::inventory::{Inventory, is_same};
 use super::stages::{Kept, snapshot_name};
 use crate::chains;
-use crate::origins::Origins;
+
+/// The snapshot of a base from which its clones are made.
+pub(super) const BASE_SNAPSHOT: &str = "base";
+
+/// What the user says about the VMs.
+#[derive(Default)]
+pub struct Adjustments<'a> {
+    /// Nothing changes the source, so a VM with leftover locks counts as off.
+    pub is_frozen: bool,
+    /// The devices and files to leave out.
+    pub omitted: Vec<Omission<'a>>,
+    /// A TPM is replaced by an empty one.
+    pub renews_tpm: bool,
+    /// Frozen links become snapshots.
+    pub with_snapshots: bool,
+}
+
+/// A device or a file to leave out.
+pub struct Omission<'a> {
+    /// Its VM; `None` stands for each.
+    pub of: Option<&'a Found>,
+    /// Its name.
+    pub device: &'a str,
+}
 
 /// A disk whose tables are checked.
 #[derive(Default)]
@@ -20,11 +45,15 @@ pub struct Disk {
     pub data: u64,
     /// The snapshots in its chain, oldest first.
     pub snapshots: Vec<Kept>,
+    /// Its first links, if other disks build on them too.
+    pub base: Option<Box<Disk>>,
+    /// The same estimate for each link.
+    of_links: Vec<u64>,
 }
 
-/// Identifies the contents of a disk up to a link.
-pub(super) fn identity(disk: &VmDisk, depth: usize) -> String {
-    digest(&disk.version(depth))
+/// The snapshot that shows a partial disk to have these links. Its name identifies their contents.
+pub(super) fn milestone_name(disk: &VmDisk, depth: usize) -> String {
+    format!("{TEMPORARY}{}", digest(&disk.version(depth)))
 }
 
 /// Identifies the size and the contents of a whole disk.
@@ -34,10 +63,10 @@ pub(super) fn whole_identity(disk: &VmDisk) -> String {
 
 /// A VM with its open disks.
 pub struct Inspected<'a> {
-    /// Its sources.
-    pub origins: &'a Origins,
-    /// Its description.
-    pub found: &'a Found,
+    /// The VMs around it.
+    pub inventory: &'a Inventory<'a>,
+    /// Its description, with the adjustments, and with what its disks say of themselves.
+    pub found: Found,
     /// The file that shows it to be running.
     pub sign_of_life: Option<String>,
     /// In the order of its description. One with an obstacle is empty.
@@ -48,48 +77,114 @@ pub struct Inspected<'a> {
     pub lost: Vec<String>,
     /// The user says that nothing changes its source.
     pub is_frozen: bool,
+    /// Its description as it was read.
+    original: Vm,
 }
 
 impl<'a> Inspected<'a> {
-    /// Reads all but the data. A VM whose source `is_frozen` counts as off.
-    pub fn of(origins: &'a Origins, found: &'a Found, is_frozen: bool) -> Inspected<'a> {
-        let (mut obstacles, lost) = (found.vm.obstacles.clone(), found.vm.lost.clone());
-        let sign = found
-            .sign_of_life(&origins.sources, is_frozen)
-            .map_err(|why| obstacles.push(format!("{why:#}")));
-        let sign_of_life = sign.unwrap_or_default();
+    /// Reads all but the data.
+    pub fn of(
+        inventory: &'a Inventory<'a>,
+        listed: &Found,
+        how: &Adjustments<'_>,
+    ) -> Inspected<'a> {
+        let mut found = inventory.reread(listed);
+        let original = found.vm.clone();
+        if how.renews_tpm {
+            found.vm.renew_tpm();
+        }
+        let own =
+            how.omitted.iter().filter(|omitted| omitted.of.is_none_or(|of| is_same(of, listed)));
+        let mut files = Vec::from_iter(own.map(|omitted| omitted.device));
+        files.retain(|device| !found.vm.omit(device) && *device != TPM);
         let mut vm = Inspected {
-            origins,
-            found,
-            sign_of_life,
+            inventory,
+            sign_of_life: None,
             disks: Vec::new(),
-            obstacles,
-            lost,
-            is_frozen,
+            obstacles: found.vm.obstacles.iter().map(|obstacle| obstacle.text.clone()).collect(),
+            lost: found.vm.lost.clone(),
+            is_frozen: how.is_frozen,
+            found,
+            original,
         };
-        for disk in &found.vm.disks {
-            let opened =
-                vm.open(disk).map_err(|why| vm.obstacles.push(format!("{}: {why:#}", disk.node)));
-            vm.disks.push(opened.unwrap_or_default());
+        match vm.found.sign_of_life(vm.sources(), how.is_frozen) {
+            Ok(sign) => vm.sign_of_life = sign,
+            Err(why) => vm.obstacles.push(format!("{why:#}")),
         }
-        let orphans = vm.disks.iter().flat_map(|disk| &disk.opened.orphans);
-        for orphan in orphans {
-            vm.lost.push(format!("the writes in {orphan}, which the VM no longer uses"));
-        }
+        vm.open_disks();
+        vm.judge_other_files(&files);
         vm.find_snapshots();
+        vm.disks.iter_mut().for_each(|disk| disk.find_bases(inventory, how.with_snapshots));
         vm
     }
 
+    pub(super) fn sources(&self) -> &'a Sources {
+        &self.inventory.origins.sources
+    }
+
+    fn open_disks(&mut self) {
+        for index in 0..self.found.vm.disks.len() {
+            let named = &self.found.vm.disks[index];
+            let disk = self.open(named).unwrap_or_else(|why| {
+                let node = &named.node;
+                self.obstacles.push(format!("{node}: {why:#}. --omit {node} leaves it out"));
+                Disk::default()
+            });
+            let (named, chain) = (&mut self.found.vm.disks[index], &disk.opened.chain);
+            (named.sectors, named.uuid) = (chain.sectors().unwrap_or(named.sectors), chain.uuid());
+            self.lost.extend(chain.doubts());
+            if disk.opened.top.first().is_some_and(|top| self.inventory.is_attached_twice(top)) {
+                let node = &named.node;
+                self.lost.push(format!("that another VM has the file of {node}: each gets a copy"));
+            }
+            self.disks.push(disk);
+        }
+    }
+
     fn open(&self, disk: &lunfs_vm::Disk) -> Result<Disk> {
-        let opened = self.found.open(&self.origins.sources, disk, self.sign_of_life.is_some())?;
+        let opened = self.found.open(self.sources(), disk, self.sign_of_life.is_some())?;
         ensure!(opened.size <= SIZE_MAX, "a disk has at most {}", Size(SIZE_MAX));
         chains::ensure_no_writer(&opened.chain)?;
         let packed = opened.packed.as_ref().map_or(0, |file| file.size());
-        Ok(Disk { data: opened.chain.check()? + packed, opened, snapshots: Vec::new() })
+        let of_links = opened.chain.check_each()?;
+        let data = of_links.iter().sum::<u64>() + packed;
+        Ok(Disk { opened, data, of_links, ..Disk::default() })
+    }
+
+    /// Reports each file around its disks that is not imported. `omitted` may name some.
+    fn judge_other_files(&mut self, omitted: &[&str]) {
+        let disks = Vec::from_iter(self.disks.iter().map(|disk| &disk.opened));
+        for (disk, named) in disks.iter().zip(&self.found.vm.disks) {
+            for orphan in disk.orphans.iter().filter(|orphan| !disk.later.contains(orphan)) {
+                self.lost.push(format!("the writes in {orphan}, which the VM no longer uses"));
+            }
+            for later in &disk.later {
+                match omitted.contains(&&**later) {
+                    true => self.lost.push(format!("any writes in {later}")),
+                    false => self.obstacles.push(format!(
+                        "{}: {later} may have later writes than the file that the VM names. If \
+                         they count, correct the VMX; otherwise add --omit '{later}'",
+                        named.node
+                    )),
+                }
+            }
+        }
+        let later = Vec::from_iter(disks.iter().flat_map(|disk| &disk.later));
+        for name in omitted.iter().filter(|name| later.iter().all(|file| file != name)) {
+            self.obstacles.push(format!("it has no {name:?} that --omit could leave out"));
+        }
+        match self.found.unused_files(self.sources(), &disks) {
+            Ok(mut names) if self.obstacles.is_empty() => {
+                names.retain(|name| !self.lost.iter().any(|loss| loss.contains(name)));
+                self.lost.extend(lunfs_vm::loss("files that none of its disks uses", &names));
+            }
+            Ok(_) => {}
+            Err(why) => self.lost.push(format!("the other files of its directory ({why:#})")),
+        }
     }
 
     fn find_snapshots(&mut self) {
-        let listed = self.found.snapshots(&self.origins.sources).unwrap_or_else(|why| {
+        let listed = self.found.snapshots(self.sources()).unwrap_or_else(|why| {
             self.lost.push(format!("the names of its snapshots ({why:#})"));
             Vec::new()
         });
@@ -111,7 +206,9 @@ impl<'a> Inspected<'a> {
         }
         for disk in &mut self.disks {
             for depth in 1..=disk.frozen().len() {
-                if disk.snapshots.iter().all(|kept| kept.depth != depth) {
+                // A link that other disks build on is no part of this VM's history.
+                let is_own = self.inventory.users(&disk.frozen()[depth - 1]) == 1;
+                if is_own && disk.snapshots.iter().all(|kept| kept.depth != depth) {
                     disk.keep(depth, snapshot_name(&format!("link-{depth}"), &names), None);
                 }
             }
@@ -134,21 +231,25 @@ impl<'a> Inspected<'a> {
     /// to new deltas.
     pub fn ensure_same(&self) -> Result<()> {
         const CHANGED: &str = "the VM was started or changed during the import";
-        let sources = &self.origins.sources;
-        let now = Found::read(sources, &self.found.at)
-            .into_iter()
-            .find(|found| found.vm == self.found.vm);
-        let now = now.context(CHANGED)?;
-        for (disk, before) in now.vm.disks.iter().zip(&self.disks) {
-            let opened = now.open(sources, disk, false).context(CHANGED)?;
-            ensure!(whole_identity(&opened) == whole_identity(&before.opened), CHANGED);
+        let sources = self.sources();
+        let now = Found::read(sources, &self.found.at);
+        ensure!(now.iter().any(|found| found.vm == self.original), CHANGED);
+        for (disk, before) in self.found.vm.disks.iter().zip(&self.disks) {
+            let opened = self.found.open(sources, disk, false).context(CHANGED)?;
+            let is_equal = whole_identity(&opened) == whole_identity(&before.opened);
+            ensure!(is_equal && opened.later == before.opened.later, CHANGED);
         }
-        ensure!(now.sign_of_life(sources, self.is_frozen)?.is_none(), CHANGED);
+        ensure!(self.found.sign_of_life(sources, self.is_frozen)?.is_none(), CHANGED);
         Ok(())
     }
 }
 
 impl Disk {
+    /// An estimate of the bytes of data in all but its first links.
+    pub(super) fn data_above(&self, depth: usize) -> u64 {
+        self.data - self.of_links[..depth].iter().sum::<u64>()
+    }
+
     fn frozen(&self) -> &[Location] {
         self.opened.links.split_last().map_or(&[], |(_, below)| below)
     }
@@ -156,5 +257,25 @@ impl Disk {
     fn keep(&mut self, depth: usize, name: String, created: Option<(i64, u32)>) {
         let created = created.unwrap_or((self.opened.chain.prefix(depth).modified(), depth as u32));
         self.snapshots.push(Kept { depth, name, created });
+    }
+
+    /// Makes a base of each prefix above which disks part. A clone has no snapshot below its base.
+    fn find_bases(&mut self, inventory: &Inventory<'_>, with_snapshots: bool) {
+        let first_kept = self.snapshots.first().filter(|_| with_snapshots).map(|kept| kept.depth);
+        for depth in 1..=first_kept.unwrap_or(self.frozen().len()) {
+            let VmDisk { links, chain, size, .. } = &self.opened;
+            let (chain, links, next) = (chain.prefix(depth), &links[..depth], &links[depth]);
+            if inventory.users(&links[depth - 1]) > inventory.users(next) && chain.size() == *size {
+                let mut base = Disk {
+                    opened: VmDisk { size: *size, chain, links: links.into(), ..VmDisk::default() },
+                    data: self.of_links[..depth].iter().sum(),
+                    base: self.base.take(),
+                    of_links: self.of_links[..depth].into(),
+                    snapshots: Vec::new(),
+                };
+                base.keep(depth, BASE_SNAPSHOT.into(), None);
+                self.base = Some(base.into());
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The files of an imported VM: their names, and the text of its configuration.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -11,33 +11,30 @@ use lunfs_client::disk::{Disk, unique};
 use lunfs_client::failure::refused;
 use lunfs_pool::resolve;
 use lunfs_sys::text::encode;
-use lunfs_vm::proxmox::cluster::{self, GUESTS};
-use lunfs_vm::{Devices, Placement, Vm, Written, libvirt, proxmox};
+use lunfs_vm::proxmox::cluster::GUESTS;
+use lunfs_vm::{Connection, Placement, Vm, Written, libvirt, proxmox};
 use rustix::fs::OFlags;
+
+use super::inspect::{self, Inspected, whole_identity};
+use super::order::Order;
+use super::{ids, places};
 
 /// The most bytes of a VM's name.
 const NAME_MAX: usize = 120;
-
-/// What the user has chosen.
-pub struct Choices<'a> {
-    /// A directory of a volume or pool, as an absolute path.
-    pub to: PathBuf,
-    /// The new name.
-    pub name: Option<&'a str>,
-    /// The storage and the VM ID, for Proxmox VE.
-    pub proxmox: Option<(&'a str, u32)>,
-    /// Each is `BRIDGE` or `NETWORK=BRIDGE`.
-    pub bridges: &'a [String],
-    /// The virtual hardware.
-    pub devices: Devices,
-}
+/// The directory of the disks from which linked clones are made.
+const BASES: &str = "vmware-bases";
 
 /// The new files. Those in a pool have its paths.
 pub struct Layout {
     to: PathBuf,
-    vmid: Option<u32>,
+    /// Its ID in Proxmox VE.
+    pub vmid: Option<u32>,
+    /// The options of `qm set` that complete it.
+    state_options: Vec<String>,
     /// The disks, in the order of the VM.
     pub disks: Vec<PathBuf>,
+    /// The place of each network card.
+    pub connections: Vec<Connection>,
     /// The configuration.
     pub config: PathBuf,
     /// Its text.
@@ -50,42 +47,65 @@ fn file_name(name: &str) -> String {
     if plain.is_empty() || plain.starts_with(['.', '-']) { format!("vm{plain}") } else { plain }
 }
 
-fn bridges(vm: &Vm, given: &[String]) -> Result<Vec<Option<String>>> {
-    let pairs = Vec::from_iter(given.iter().filter_map(|bridge| bridge.rsplit_once('=')));
-    for (network, _) in &pairs {
-        let known = Vec::from_iter(vm.nics.iter().map(|nic| &*nic.network));
-        ensure!(known.contains(network), "--bridge names {network:?}, but the VM has {known:?}");
-    }
-    let other = given.iter().rfind(|bridge| !bridge.contains('='));
-    let own = |wanted: &str| {
-        let (_, bridge) = pairs.iter().rfind(|(network, _)| *network == wanted)?;
-        Some((*bridge).to_owned())
-    };
-    Ok(vm.nics.iter().map(|nic| own(&nic.network).or(other.cloned())).collect())
+fn volume_name(vmid: u32, index: usize) -> String {
+    format!("{vmid}/vm-{vmid}-disk-{index}.raw")
 }
 
-/// Whether the list of Proxmox VE has a guest with this ID. Other machines have no list.
-fn has_guest(list: &Path, id: u32) -> Result<bool> {
-    let text = match fs::read(list) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
-        text => text.with_context(|| format!("cannot read {}", encode(list)))?,
-    };
-    Ok(cluster::guests(&text).context(encode(list))?.contains_key(&id))
+/// Without a map, a single VM with a single network gets the manager's default.
+fn connections(vm: &Vm, order: &Order<'_>) -> Vec<Connection> {
+    let has_one_network = vm.nics.iter().all(|nic| nic.network == vm.nics[0].network);
+    if order.map.is_empty() && !order.is_batch && has_one_network {
+        return vec![Connection::Default; vm.nics.len()];
+    }
+    vm.nics.iter().map(|nic| Connection::of(&nic.network, &order.map)).collect()
+}
+
+/// The path of a base, which its contents determine.
+pub(super) fn base_path(to: &Path, base: &inspect::Disk) -> PathBuf {
+    let link = base.opened.links.last().map_or("", |link| &link.path);
+    let stem = Path::new(link).file_stem().unwrap_or_default().to_string_lossy();
+    let stem = file_name(&stem[..stem.floor_char_boundary(NAME_MAX)]);
+    to.join(BASES).join(format!("{stem}-{:.12}.raw", whole_identity(&base.opened)))
 }
 
 impl Layout {
     /// Chooses the names, and makes the configuration. Touches no file.
-    pub fn of(vm: &Vm, choices: Choices<'_>) -> Result<Layout> {
-        let Choices { to, proxmox, devices, .. } = choices;
+    pub fn of(inspected: &Inspected<'_>, order: &Order<'_>, vmid: Option<u32>) -> Result<Layout> {
+        let (mut vm, mut lost) = (inspected.found.vm.clone(), None);
+        if let Some(twin) = inspected.inventory.twin(&inspected.found).filter(|_| vmid.is_none()) {
+            let file = inspected.inventory.shown(twin);
+            vm.guest_uuid = None;
+            lost = Some(format!("the UUID, which libvirt admits once, and {file} has too"));
+        }
+        let mut layout = Layout::new(&vm, order, vmid, "", connections(&vm, order))?;
+        layout.written.lost.extend(lost);
+        Ok(layout)
+    }
+
+    /// Like [`Layout::of`], for a VM that exists beside that one, and has no network.
+    pub fn of_test(vm: &Vm, order: &Order<'_>, vmid: Option<u32>) -> Result<Layout> {
+        let vm = Vm { guest_uuid: vmid.and(vm.guest_uuid.clone()), ..vm.clone() };
+        Layout::new(&vm, order, vmid, "-test", vec![Connection::Down; vm.nics.len()])
+    }
+
+    fn new(
+        vm: &Vm,
+        order: &Order<'_>,
+        vmid: Option<u32>,
+        suffix: &str,
+        connections: Vec<Connection>,
+    ) -> Result<Layout> {
+        let Order { to, devices, qemu, .. } = order;
         let name =
-            choices.name.unwrap_or(&vm.name).replace(|c: char| c.is_control() || c == '/', "_");
-        let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned();
+            order.name.unwrap_or(&vm.name).replace(|c: char| c.is_control() || c == '/', "_");
+        let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned() + suffix;
         let (stem, indices) = (file_name(&name), 0..vm.disks.len());
-        let bridges = bridges(vm, choices.bridges)?;
-        let placed = |disks| Placement { name, disks, bridges, devices };
+        let placement =
+            Placement { name, disks: Vec::new(), connections, devices: *devices, qemu: *qemu };
+        let placed = |disks| Placement { disks, ..placement.clone() };
         let (disks, config, written);
-        if let Some((storage, id)) = proxmox {
-            let names = indices.map(|index| format!("{id}/vm-{id}-disk-{index}.raw"));
+        if let Some((storage, id)) = order.storage.zip(vmid) {
+            let names = indices.map(|index| volume_name(id, index));
             disks = Vec::from_iter(names.clone().map(|file| to.join("images").join(file)));
             config = to.join(format!("images/{id}/{id}.conf"));
             let volumes = names.map(|file| format!("{storage}:{file}")).collect();
@@ -97,37 +117,26 @@ impl Layout {
             config = to.join(format!("{stem}/{stem}.xml"));
             written = libvirt::domain(vm, &placed(disks.iter().map(encode).collect()))?;
         }
-        Ok(Layout { to, vmid: proxmox.map(|(_, id)| id), disks, config, written })
+        let state_options = order.storage.map(|storage| proxmox::state_options(vm, storage));
+        let (state_options, connections) =
+            (state_options.unwrap_or_default(), placement.connections);
+        Ok(Layout { to: to.clone(), vmid, state_options, disks, connections, config, written })
     }
 
-    /// Finds the volume for one of its files, and creates the directories below `to`.
-    pub(super) fn place(&self, path: &Path, size: u64) -> Result<Disk> {
-        if resolve::without_member(path)?.is_none() {
-            let mut dirs =
-                Vec::from_iter(path.ancestors().skip(1).take_while(|dir| *dir != self.to));
-            while let Some(dir) = dirs.pop() {
-                // Fails outside a volume, such as below a mount point without its mount.
-                let new = Disk::named(dir)?;
-                let made = fs::create_dir(new.dir().join(dir.file_name().unwrap_or_default()));
-                if !new.exists()? {
-                    made.with_context(|| format!("cannot create {}", new.shown()))?;
-                }
-            }
-        }
-        Disk::named(&resolve::place(path, size)?)
+    /// Whether Proxmox VE has a VM with its ID and its first disk.
+    pub(super) fn is_registered(&self, storage: Option<&str>) -> Result<bool> {
+        let Some((storage, id)) = storage.zip(self.vmid) else { return Ok(false) };
+        ids::has_volume(id, &format!("{storage}:{}", volume_name(id, 0)))
     }
 
     /// Fails if the configuration would replace another, or the ID is another guest's.
     pub(super) fn ensure_free(&self) -> Result<()> {
         if let Some(id) = self.vmid {
+            let is_free = !ids::guests(Path::new(GUESTS))?.contains_key(&id);
             let why = format!("Proxmox VE has a guest {id} already: give another --vmid");
-            ensure!(!has_guest(Path::new(GUESTS), id)?, refused(ErrorKind::Exists, why));
+            ensure!(is_free, refused(ErrorKind::Exists, why));
         }
-        // Only an early refusal: `write_config` looks again, and reports errors.
-        match resolve::real(&self.config) {
-            Ok(path) if path.symlink_metadata().is_ok() => self.ensure_equal(&Disk::named(&path)?),
-            _ => Ok(()),
-        }
+        places::existing(&self.config)?.map_or(Ok(()), |config| self.ensure_equal(&config))
     }
 
     fn ensure_equal(&self, file: &Disk) -> Result<()> {
@@ -143,7 +152,7 @@ impl Layout {
 
     /// Writes the configuration durably, unless an earlier run has.
     pub(super) fn write_config(&self) -> Result<()> {
-        let config = self.place(&self.config, 0)?;
+        let config = places::place(&self.to, &self.config, 0, None)?;
         let name = unique(".config-");
         if config.exists()? {
             return self.ensure_equal(&config);
@@ -161,31 +170,16 @@ impl Layout {
         written.with_context(|| format!("cannot write {}; repeat the command", config.shown()))
     }
 
-    /// The command that makes the VM known.
-    pub fn next_step(&self) -> String {
+    /// The commands that make the VM known, and complete.
+    pub fn next_steps(&self) -> Vec<String> {
         let path = encode(resolve::real(&self.config).as_ref().unwrap_or(&self.config));
         let path = format!("'{}'", path.replace('\'', r"'\''"));
-        match self.vmid {
-            Some(_) => format!("mv -n {path} /etc/pve/qemu-server/"),
-            None => format!("lunfs libvirt-xml <{path} | virsh define /dev/stdin"),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use lunfs_harness::Scratch;
-
-    use super::*;
-
-    /// The new disks got the ID of another guest, which Proxmox VE deletes together with that.
-    #[test]
-    fn a_list_of_guests_that_cannot_be_read_is_not_empty() {
-        let scratch = Scratch::dir("guests");
-        let list = scratch.path().join("list");
-        assert!(!has_guest(&list, 100).unwrap());
-        fs::write(&list, r#"{"ids": {"100": {}}}"#).unwrap();
-        assert!(has_guest(&list, 100).unwrap() && !has_guest(&list, 101).unwrap());
-        assert!(has_guest(scratch.path(), 100).is_err());
+        let Some(id) = self.vmid else {
+            return vec![format!("lunfs libvirt-xml <{path} | virsh define /dev/stdin")];
+        };
+        // `mv -n` succeeds even if it leaves the configuration of another guest.
+        let set = format!("[ ! -e {path} ] && qm set {id} {}", self.state_options.join(" "));
+        let set = (!self.state_options.is_empty()).then_some(set);
+        [format!("mv -n {path} /etc/pve/qemu-server/")].into_iter().chain(set).collect()
     }
 }

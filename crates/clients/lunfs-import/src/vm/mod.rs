@@ -1,8 +1,9 @@
 //! Imports a VM of VMware with all its disks.
 //!
 //! ```text
-//! inspect -> verify -> copy each disk as NAME.partial -> inspect again -> name them -> configure
-//!                        '-- a running VM ends here, with its frozen links
+//! inspect -> verify -> copy each disk as NAME.partial -> inspect again -> name them -> convert
+//!                        |-- a running VM ends here, with its frozen links                |
+//!                        '-- a test clones what they have -> convert -----------------> configure
 //! ```
 //!
 //! Invariants:
@@ -10,40 +11,53 @@
 //! - The configuration is written last, and replaces no file.
 //! - Each step can be repeated after a kill. The source is only read.
 
-pub mod choice;
+pub mod convert;
 mod disk;
+pub mod ids;
 pub mod inspect;
+pub mod inventory;
 pub mod layout;
+pub mod order;
+mod places;
+pub mod space;
 mod stages;
+mod trial;
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_client::background;
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
-use lunfs_mover::job::Options;
 use lunfs_mover::room::Room;
 use lunfs_terminal::progress::Progress;
+use lunfs_vm::Devices;
 
 use self::disk::Transfer;
-use self::inspect::Inspected;
+use self::inspect::{Inspected, whole_identity};
 use self::layout::Layout;
+use self::order::{Ids, Mode, Order};
+use self::space::Estimate;
 
-/// What to import, and how.
+/// The import of one VM.
 pub struct VmImport<'a> {
     /// The VM.
-    pub vm: &'a Inspected<'a>,
+    pub vm: Inspected<'a>,
     /// Its new files.
-    pub layout: &'a Layout,
-    /// Its disks are usable before their data has arrived.
-    pub is_instant: bool,
-    /// Frozen links become snapshots.
-    pub with_snapshots: bool,
-    /// The manifest of an OVF is compared.
-    pub verifies: bool,
-    /// The options of the mover.
-    pub options: Options,
+    pub layout: Layout,
+    /// Those of its test, if that is asked for.
+    pub test: Option<Layout>,
+    order: &'a Order<'a>,
+}
+
+/// What earlier runs have left.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Earlier {
+    /// Work remains.
+    Unfinished,
+    /// Proxmox VE has the VM, or its test.
+    Registered,
 }
 
 /// What a run has done.
@@ -51,88 +65,175 @@ pub struct VmImport<'a> {
 pub struct Outcome {
     /// The data that it has read.
     pub bytes: u64,
+    /// The commands that the VM, or its test, needs before it can start.
+    pub next_steps: Vec<String>,
     /// What people should know.
     pub warnings: Vec<String>,
 }
 
-impl VmImport<'_> {
+impl<'a> VmImport<'a> {
+    /// Chooses the files of a VM without obstacles. Touches none.
+    pub fn of(vm: Inspected<'a>, order: &'a Order<'a>, ids: Ids) -> Result<VmImport<'a>> {
+        let (name, obstacles) = (&vm.found.vm.name, vm.obstacles.join("; "));
+        ensure!(obstacles.is_empty(), "nothing of {name:?} was imported: {obstacles}");
+        let layout = Layout::of(&vm, order, ids.own).context("nothing was imported")?;
+        let test =
+            (order.mode == Mode::Test).then(|| Layout::of_test(&vm.found.vm, order, ids.test));
+        Ok(VmImport { test: test.transpose()?, vm, layout, order })
+    }
+
+    /// The files of the VM that can start afterwards.
+    pub fn result(&self) -> &Layout {
+        self.test.as_ref().unwrap_or(&self.layout)
+    }
+
+    /// All that the new VM lacks.
+    pub fn lost(&self) -> Vec<String> {
+        let mut lost = [&self.vm.lost[..], &self.result().written.lost].concat();
+        let with_snapshots = self.order.adjustments.with_snapshots;
+        let left = self.vm.snapshots().into_iter().filter(|_| !with_snapshots);
+        lost.extend(left.map(|snapshot| format!("the snapshot {snapshot:?} (see --snapshots)")));
+        let is_testing_early = self.test.is_some() && self.vm.sign_of_life.is_some();
+        for (disk, named) in self.vm.disks.iter().zip(&self.vm.found.vm.disks) {
+            let node = &named.node;
+            if is_testing_early && disk.opened.chain.depth() == 0 {
+                lost.push(format!("in the test, all data of {node}, which has no snapshot"));
+            }
+            if self.order.mode == Mode::Instant && disk.base.is_some() {
+                lost.push(format!("the space that {node} shares with other VMs (omit --instant)"));
+            }
+        }
+        lost
+    }
+
+    /// Stands for the present contents of all its disks, which belong together.
+    fn state(&self) -> String {
+        self.vm.disks.iter().map(|disk| whole_identity(&disk.opened)).collect()
+    }
+
+    /// An estimate of the space that it still needs.
+    pub fn space(&self, estimate: &mut Estimate) -> Result<u64> {
+        let disks = self.layout.disks.iter().zip(&self.vm.disks);
+        disks.map(|(path, disk)| estimate.add(self.order, path, disk)).sum()
+    }
+
     /// Imports the VM, or the frozen links of a running one.
     pub fn run(&self) -> Result<Outcome> {
         let mut outcome = Outcome::default();
+        if self.check().context("nothing was imported")? == Earlier::Registered {
+            let id = self.result().vmid.unwrap_or_default();
+            outcome.warnings.push(format!("it was imported before, and Proxmox VE has it as {id}"));
+            return Ok(outcome);
+        }
         let all = self.prepare(&mut outcome).context("nothing was imported")?;
         for transfer in all.iter().filter(|transfer| transfer.is_copied()) {
             outcome.bytes += transfer.copy()?;
         }
-        if self.vm.sign_of_life.is_some() {
-            return Ok(outcome);
+        let disks = match &self.test {
+            Some(test) => trial::clone_all(self, test, &all)?,
+            None if self.vm.sign_of_life.is_some() => return Ok(outcome),
+            None => self.publish(all)?,
+        };
+        convert::undo_interrupted(&disks)?;
+        let is_configured = places::existing(&self.result().config)?.is_some();
+        if self.order.devices == Devices::Converted && !is_configured && !disks.is_empty() {
+            outcome.warnings.push(convert::convert(&self.vm.found.vm, &disks)?);
         }
-        let ensure_same = || self.vm.ensure_same();
-        ensure_same().context("the import is unfinished; repeat it when the VM is off")?;
-        background::uninterrupted(|| {
-            all.iter().try_for_each(Transfer::publish)?;
-            if self.is_instant {
-                // The daemon has opened the source anew.
-                ensure_same().context("delete the new disks, and repeat the import")?;
-            }
-            // Last: after a crash before, no configuration leads to a VM that lacks a disk.
-            self.layout.write_config()
-        })??;
-        Ok(outcome)
+        // Last: after a crash before, no configuration leads to a VM that lacks a disk.
+        self.result().write_config()?;
+        Ok(Outcome { next_steps: self.result().next_steps(), ..outcome })
     }
 
-    /// Makes all checks that can precede the first write.
-    fn prepare(&self, outcome: &mut Outcome) -> Result<Vec<Transfer<'_>>> {
-        self.ensure_possible()?;
-        self.layout.ensure_free()?;
-        let all = (0..self.vm.disks.len()).map(|index| Transfer::new(self, index));
-        let all = all.collect::<Result<Vec<_>>>()?;
-        let mut is_whole = true;
-        for transfer in all.iter().filter(|transfer| !transfer.is_named) {
-            is_whole &= transfer.to.partial().exists()?;
+    /// Gives the disks their names.
+    fn publish(&self, all: Vec<Transfer<'_>>) -> Result<Vec<Disk>> {
+        let ensure_same = || self.vm.ensure_same();
+        ensure_same().context("the import is unfinished; repeat it when the VM is off")?;
+        background::uninterrupted(|| all.iter().try_for_each(Transfer::publish))??;
+        if self.order.mode == Mode::Instant {
+            // The daemon has opened the source anew.
+            ensure_same().context("delete the new disks, and repeat the import")?;
         }
-        for transfer in &all {
+        Ok(all.into_iter().map(|transfer| transfer.to).collect())
+    }
+
+    /// Makes all checks but those of space and of a manifest. Writes nothing.
+    pub fn check(&self) -> Result<Earlier> {
+        self.ensure_possible()?;
+        let begun = (0..self.vm.disks.len()).map(|index| Transfer::begun(self, index).transpose());
+        let begun = begun.flatten().collect::<Result<Vec<_>>>()?;
+        let is_whole = begun.len() == self.vm.disks.len();
+        for transfer in &begun {
             if let Some(why) = transfer.conflict(is_whole)? {
                 return Err(refused(ErrorKind::Exists, why));
             }
         }
-        let mut needed = BTreeMap::<_, u64>::new();
-        for transfer in all.iter().filter(|transfer| !transfer.is_named && !self.options.is_forced)
-        {
+        let is_named = is_whole && !begun.is_empty() && begun.iter().all(|disk| disk.is_named);
+        let has_disks = match &self.test {
+            Some(test) => trial::check(self, test)?,
+            None => is_named,
+        };
+        if has_disks && self.result().is_registered(self.order.storage)? {
+            return Ok(Earlier::Registered);
+        }
+        if self.test.is_some() && !is_named {
+            self.layout.ensure_free()?;
+        }
+        self.result().ensure_free().map(|()| Earlier::Unfinished)
+    }
+
+    /// Places the disks, and makes the remaining checks that can precede the first write.
+    fn prepare(&self, outcome: &mut Outcome) -> Result<Vec<Transfer<'_>>> {
+        let (mut all, mut needed) = (Vec::new(), BTreeMap::<_, u64>::new());
+        let mut estimate = Estimate::default();
+        for (index, path) in self.layout.disks.iter().enumerate() {
+            let transfer = Transfer::placed(self, index)?;
             let sum = needed.entry(transfer.to.mount.device).or_default();
-            *sum += transfer.space();
-            Room::of(&transfer.to)?
-                .ensure(*sum)
-                .context("it may not fit (if much of it is zeroes, try --force)")?;
+            *sum += estimate.add(self.order, path, &self.vm.disks[index])?;
+            if transfer.is_named {
+                let shown = transfer.to.shown();
+                outcome.warnings.push(format!("{shown} was imported before, and stays as it is"));
+            } else if !self.order.options.is_forced {
+                Room::beside_fills(&transfer.to)?
+                    .ensure(*sum)
+                    .context("it may not fit (if much of it is zeroes, try --force)")?;
+            }
+            all.push(transfer);
         }
-        for transfer in all.iter().filter(|transfer| transfer.is_named) {
-            let shown = transfer.to.shown();
-            outcome.warnings.push(format!("{shown} was imported before, and stays as it is"));
-        }
-        if let Some(first) = all.iter().find(|transfer| !transfer.is_named && self.verifies) {
+        if let Some(first) = all.iter().find(|transfer| !transfer.is_named && self.order.verifies) {
             outcome.warnings.extend(self.verify(first)?);
         }
         Ok(all)
     }
 
     fn ensure_possible(&self) -> Result<()> {
-        let Inspected { sign_of_life, disks, .. } = self.vm;
+        let Inspected { sign_of_life, disks, inventory, is_frozen, .. } = &self.vm;
+        let is_instant = self.order.mode == Mode::Instant;
         if let Some(sign) = sign_of_life {
-            let is_frozen = |disk: &inspect::Disk| disk.opened.chain.depth() > 0;
-            let other = if self.is_instant { "omit --instant" } else { "take a snapshot of it" };
+            let has_frozen_link = |disk: &inspect::Disk| disk.opened.chain.depth() > 0;
+            let other = if is_instant { "omit --instant" } else { "take a snapshot of it" };
             ensure!(
-                !self.is_instant && disks.iter().any(is_frozen),
+                !is_instant && disks.iter().any(has_frozen_link),
                 "the VM runs, as {sign} shows. Shut it down, or {other} to copy most of it now. If \
                  a crash or a copy has left that file, add --source-is-frozen"
             );
         }
-        let has_lun = self.vm.origins.given.iter().any(|source| source.device.is_some());
+        let vm = &self.vm.found.vm;
         ensure!(
-            !self.is_instant || !has_lun || self.vm.is_frozen,
+            self.order.devices != Devices::Converted
+                || vm.disks.get(vm.boot_disk).is_none_or(|disk| disk.sectors.logical == 512),
+            "virt-v2v cannot read a boot disk with sectors of 4 KiB, so omit --convert"
+        );
+        // Only a disk tells the next run which ID a VM has.
+        let needs_disk = self.order.is_batch && self.order.storage.is_some();
+        ensure!(!needs_disk || !disks.is_empty(), "it has no disk, so import it alone");
+        let has_lun = inventory.origins.given.iter().any(|source| source.device.is_some());
+        ensure!(
+            !is_instant || !has_lun || *is_frozen,
             "ESXi could change or delete the VM on this LUN before all data has arrived. Unmap the \
              LUN from ESXi or use a snapshot of it, and add --source-is-frozen"
         );
-        if let Some(file) =
-            disks.iter().find_map(|disk| disk.opened.packed.as_ref().filter(|_| self.is_instant))
+        if let Some(file) = disks.iter().find_map(|disk| disk.opened.packed.as_ref())
+            && is_instant
         {
             bail!("{} is compressed with gzip, so omit --instant", file.shown());
         }
@@ -141,10 +242,9 @@ impl VmImport<'_> {
 
     /// Returns a warning if the manifest lacks a disk.
     fn verify(&self, first: &Transfer<'_>) -> Result<Option<String>> {
-        let Inspected { found, origins, disks, .. } = self.vm;
         let mut bar = None;
-        let disks = Vec::from_iter(disks.iter().map(|disk| disk.opened.clone()));
-        let unlisted = found.verify(&origins.sources, &disks, &mut |done, total| {
+        let disks = Vec::from_iter(self.vm.disks.iter().map(|disk| disk.opened.clone()));
+        let unlisted = self.vm.found.verify(self.vm.sources(), &disks, &mut |done, total| {
             let begin = || {
                 background::begin_fetching(&first.to.mount, &first.to.shown());
                 Progress::new("verifying", total)

@@ -14,11 +14,11 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::scrub::{Ancestry, DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::{Disk, call, unique};
+use lunfs_client::disk::{self, Disk, unique};
 use lunfs_client::failure::{failure_of, is_no_disk, is_too_old, refused};
 use lunfs_format::xattr::CHECKSUMS_XATTR;
 use lunfs_sys::Mount;
-use lunfs_sys::text::{decode, encode};
+use lunfs_sys::text::encode;
 use lunfs_sys::trusted_path::{Directory, PathHandle, is_trusted};
 use rustix::fs::{CWD, RenameFlags, XattrFlags};
 use rustix::io::Errno;
@@ -93,26 +93,26 @@ pub(super) fn each_disk(
     mut visit: impl FnMut(Result<Vec<Snapshot>>) -> Result<()>,
 ) -> Result<()> {
     let mut seen = BTreeSet::new();
-    let mut next = vec![(PathBuf::new(), 0)];
-    while let Some((dir, after)) = next.pop() {
-        let batch = call(mount, request::Disks { path: encode(&dir), after, space: false });
-        let batch = batch.or_else(|error| visit(Err(error)).map(|()| Default::default()))?;
-        next.extend(batch.next.map(|after| (dir.clone(), after)));
-        next.extend(batch.directories.iter().flatten().map(|name| (dir.join(decode(name)), 0)));
-        for path in batch.disks.iter().map(|disk| mount.point.join(&dir).join(decode(&disk.path))) {
-            match Disk::named(&path).and_then(|disk| Snapshot::all(&disk)) {
-                Err(error)
-                    if is_no_disk(&error) || path.try_exists().is_ok_and(|exists| !exists) => {}
-                // It may have several names, or be hidden by another mount.
-                Ok(all)
-                    if all.first().is_none_or(|first| {
-                        first.disk.mount.device != mount.device || !seen.insert(first.key())
-                    }) => {}
-                all => visit(all.with_context(|| encode(&path)))?,
+    disk::each_disk(mount, &mut |listed| {
+        let path = match listed {
+            Ok((path, _)) => mount.point.join(path),
+            Err(error) => return visit(Err(error)),
+        };
+        match Disk::named(&path).and_then(|disk| Snapshot::all(&disk)) {
+            Err(error) if is_no_disk(&error) || path.try_exists().is_ok_and(|exists| !exists) => {
+                Ok(())
             }
+            // It may have several names, or be hidden by another mount.
+            Ok(all)
+                if all.first().is_none_or(|first| {
+                    first.disk.mount.device != mount.device || !seen.insert(first.key())
+                }) =>
+            {
+                Ok(())
+            }
+            all => visit(all.with_context(|| encode(&path))),
         }
-    }
-    Ok(())
+    })
 }
 
 /// `None`: it is missing, or a user may have planted it, which must not stop backups.

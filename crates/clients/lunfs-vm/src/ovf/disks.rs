@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::items::{self, Item};
+use super::unknown;
 use super::xml::{self, Node, attribute};
-use crate::model::Obstacle;
+use crate::model::Cause;
 use crate::value::{self, shown};
-use crate::{Controller, Disk, DiskFile, Vm};
+use crate::{Controller, Disk, DiskFile, Sectors, Vm};
 
 /// The elements that all VMs of an OVF refer to, by their IDs.
 pub struct Storage<'a> {
@@ -44,8 +45,14 @@ impl<'a> Storage<'a> {
         (!ids.is_empty()).then(|| format!("disks that no VM uses: {}", shown(&ids.join(", "))))
     }
 
-    /// Adds the disks among `items`, and returns their instance IDs in the same order.
-    pub fn attach<'i>(&mut self, vm: &mut Vm, items: &'i [Item]) -> Result<Vec<&'i str>> {
+    /// Adds the disks among `items`, and returns their instance IDs in the same order. `skipped`
+    /// gets the names of their unknown settings.
+    pub fn attach<'i>(
+        &mut self,
+        vm: &mut Vm,
+        items: &'i [Item],
+        skipped: &mut Vec<String>,
+    ) -> Result<Vec<&'i str>> {
         let mut ids = Vec::new();
         for (address, item) in addresses(items) {
             let node = format!("{}{}:{}", address.bus, address.controller, address.unit);
@@ -53,15 +60,21 @@ impl<'a> Storage<'a> {
             let model = parent.map(Item::model).unwrap_or_default();
             let controller = Controller::new(address.bus, &model);
             let mut disk = Disk { node: node.clone(), controller, ..Disk::default() };
-            self.resolve(vm, &mut disk, item).context(node)?;
+            let elements = self.resolve(vm, &mut disk, item).context(node.clone())?;
+            let formats = elements.iter().map(|element| attribute(*element, "virtualDiskFormat"));
+            let format =
+                formats.chain([item.text("virtualdiskformat")]).find(|text| !text.is_empty());
+            disk.sectors = sectors(format.unwrap_or_default()).context(node)?;
+            skipped.extend(elements.into_iter().flat_map(unknown::attributes));
+            skipped.extend(unknown::fields(item));
             let sharing = parent.map(|parent| parent.keyword("sharedbus")).unwrap_or_default();
             if matches!(sharing.as_str(), "virtualsharing" | "physicalsharing")
                 || item.keyword("backing.sharing").contains("multi")
             {
-                vm.refuse(&disk.node, Obstacle::Shared);
+                vm.refuse_drive(&disk.node, Cause::Shared);
             }
             if disk.file.as_ref().is_some_and(|file| file.name.contains("://")) {
-                vm.refuse(&disk.node, Obstacle::Url);
+                vm.refuse_drive(&disk.node, Cause::Url);
             }
             if item.keyword("backing.diskmode").contains("nonpersistent") {
                 vm.lose(format!("the nonpersistent mode of {}", disk.node));
@@ -72,25 +85,26 @@ impl<'a> Storage<'a> {
         Ok(ids)
     }
 
-    fn resolve(&mut self, vm: &mut Vm, disk: &mut Disk, item: &Item) -> Result<()> {
+    /// Returns the elements that describe the disk.
+    fn resolve(&mut self, vm: &mut Vm, disk: &mut Disk, item: &Item) -> Result<Vec<Node<'a>>> {
         let resource = item.text("hostresource");
         if resource.is_empty() {
             let size = items::bytes(item.text("virtualquantity"), item.text("allocationunits"));
             disk.capacity = Some(size.context("the disk has neither a HostResource nor a size")?);
-            return Ok(());
+            return Ok(Vec::new());
         }
         if let Some(id) = reference(resource, "file/") {
             disk.file = Some(self.file(id)?);
-            return Ok(());
+            return Ok(vec![self.files[id]]);
         }
         let id = reference(resource, "disk/").unwrap_or(resource);
         let element = *self.disks.get(id).with_context(|| missing("disk", id))?;
         self.unused.remove(id);
         if xml::is(element, "SharedDisk") {
-            vm.refuse(&disk.node, Obstacle::Shared);
+            vm.refuse_drive(&disk.node, Cause::Shared);
         }
         if !attribute(element, "parentRef").is_empty() {
-            vm.refuse(&disk.node, Obstacle::Parent);
+            vm.refuse_drive(&disk.node, Cause::Parent);
         }
         let file = attribute(element, "fileRef");
         disk.file = (!file.is_empty()).then(|| self.file(file)).transpose()?;
@@ -101,7 +115,7 @@ impl<'a> Storage<'a> {
             let units = attribute(element, "capacityAllocationUnits");
             disk.capacity = Some(items::bytes(amount, units)?);
         }
-        Ok(())
+        Ok([element].into_iter().chain(self.files.get(file).copied()).collect())
     }
 
     fn file(&self, id: &str) -> Result<DiskFile> {
@@ -120,6 +134,16 @@ impl<'a> Storage<'a> {
             ..DiskFile::new(attribute(element, "href"))?
         })
     }
+}
+
+fn sectors(format: &str) -> Result<Sectors> {
+    let (logical, physical) = match &*format.to_ascii_lowercase() {
+        "" | "native_512" => (512, 512),
+        "emulated_512" => (512, 4096),
+        "native_4k" => (4096, 4096),
+        _ => bail!("unknown sector format {}", shown(format)),
+    };
+    Ok(Sectors { logical, physical })
 }
 
 fn missing(kind: &str, id: &str) -> String {

@@ -29,6 +29,10 @@ impl Item {
         self.fields.get(name).map_or("", String::as_str)
     }
 
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.fields.keys().map(String::as_str)
+    }
+
     pub fn keyword(&self, name: &str) -> String {
         self.text(name).to_ascii_lowercase()
     }

@@ -4,10 +4,12 @@ pub mod cluster;
 pub mod existing;
 
 use anyhow::{Result, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 
 use crate::hardware::{Bus, Hardware, Platform, Port, is_word};
 use crate::value::{first_of, plain, shown};
-use crate::{Firmware, Placement, Vm, Written};
+use crate::{Connection, Firmware, Placement, Sectors, Vm, Written};
 
 const PLATFORM: Platform = Platform {
     ports: |bus| match bus {
@@ -19,6 +21,7 @@ const PLATFORM: Platform = Platform {
     },
     virtio: [Bus::VirtioScsi, Bus::VirtioBlock],
     cd_bus: Bus::Ide,
+    serial_max: |_| 20,
 };
 
 /// The longest description that Proxmox VE accepts.
@@ -39,16 +42,26 @@ pub fn config(vm: &Vm, placement: &Placement) -> Result<Written> {
         out.lost.push(format!("the name {}, which becomes {name}", shown(&placement.name)));
     }
     out.line(format!("name: {name}"));
+    chipset(&mut out, &hardware, placement.qemu);
     machine(&mut out, vm, &hardware);
-    firmware(&mut out, vm.firmware, placement);
+    if vm.firmware != Firmware::Bios {
+        out.line("bios: ovmf");
+    }
     drives(&mut out, &hardware, &placement.disks);
-    let nics = vm.nics.iter().zip(&hardware.nics).zip(&placement.bridges);
-    for (index, ((nic, model), bridge)) in nics.enumerate() {
+    sectors(&mut out, vm, &hardware);
+    let nics = vm.nics.iter().zip(&hardware.nics).zip(&placement.connections);
+    for (index, ((nic, model), connection)) in nics.enumerate() {
         let mac =
             nic.mac.as_ref().map(|mac| format!("={}", mac.to_uppercase())).unwrap_or_default();
-        let bridge = bridge.as_deref().unwrap_or("vmbr0");
-        let link = if nic.is_disconnected { ",link_down=1" } else { "" };
-        out.line(format!("net{index}: {model}{mac},bridge={bridge}{link}"));
+        let bridge = match connection {
+            Connection::Bridge { name, tag: Some(tag) } => format!(",bridge={name},tag={tag}"),
+            Connection::Bridge { name, tag: None } => format!(",bridge={name}"),
+            Connection::Default => ",bridge=vmbr0".into(),
+            Connection::Down => String::new(),
+        };
+        let is_down = nic.is_disconnected || *connection == Connection::Down;
+        let link = if is_down { ",link_down=1" } else { "" };
+        out.line(format!("net{index}: {model}{mac}{bridge}{link}"));
     }
     out.line("serial0: socket");
     Ok(out)
@@ -90,35 +103,58 @@ fn notes(out: &mut Written, notes: &str) {
     }
 }
 
+/// Windows minds a change of the machine's version, and gets that of QEMU 5.1 unless the
+/// configuration names one. A node that is older than `creation-qemu` takes its own.
+fn chipset(out: &mut Written, hardware: &Hardware, qemu: Option<(u32, u32)>) {
+    let (short, long) = if hardware.is_q35 { ("q35", "pc-q35") } else { ("pc", "pc-i440fx") };
+    out.line(match (hardware.guest.is_windows, qemu) {
+        (true, Some((major, minor))) => format!("machine: {long}-{major}.{minor}"),
+        (true, None) => format!("machine: {short}\nmeta: creation-qemu=10.0.0"),
+        (false, _) => format!("machine: {short}"),
+    });
+}
+
 fn machine(out: &mut Written, vm: &Vm, hardware: &Hardware) {
     let Hardware { guest, sockets, cores, .. } = hardware;
     out.line(format!("ostype: {}", guest.ostype));
-    out.line(if hardware.is_q35 { "machine: q35" } else { "machine: pc" });
     out.line(if guest.needs_x86_64_v3 { "cpu: x86-64-v3" } else { "cpu: x86-64-v2-AES" });
     out.line(format!("sockets: {sockets}\ncores: {cores}"));
     out.line(format!("memory: {}", vm.memory.div_ceil(1 << 20).max(MEMORY_MIN)));
     out.line(format!("localtime: {}", u8::from(vm.has_local_time)));
-    if let Some(uuid) = &vm.uuid {
-        out.line(format!("smbios1: uuid={uuid}"));
+    let uuid = vm.guest_uuid.iter().map(|uuid| format!("uuid={uuid}"));
+    let encoded = |serial| format!("serial={},base64=1", BASE64_STANDARD.encode(serial));
+    let smbios = Vec::from_iter(uuid.chain(vm.serial.iter().map(encoded))).join(",");
+    if !smbios.is_empty() {
+        out.line(format!("smbios1: {smbios}"));
     }
     if let Some(id) = &vm.generation_id {
         out.line(format!("vmgenid: {id}"));
     }
 }
 
-/// Only Proxmox VE has the template of an EFI disk that fits its firmware.
-fn firmware(out: &mut Written, firmware: Firmware, placement: &Placement) {
-    let (feature, keys) = match firmware {
-        Firmware::Bios => return,
-        Firmware::Uefi => ("storage for UEFI variables", 0),
-        Firmware::SecureBoot => ("Secure Boot", 1),
-    };
-    out.line("bios: ovmf");
-    let storage = placement.disks.first().and_then(|id| id.split(':').next()).unwrap_or("STORAGE");
-    out.lost.push(format!(
-        "{feature}, until you run `qm set VMID --efidisk0 \
-         {storage}:1,efitype=4m,pre-enrolled-keys={keys}`"
-    ));
+/// The options of `qm set` that complete a VM. Only Proxmox VE has the template of an EFI disk that
+/// fits its firmware.
+pub fn state_options(vm: &Vm, storage: &str) -> Vec<String> {
+    let keys = u8::from(vm.firmware == Firmware::SecureBoot);
+    let efi = format!("--efidisk0 {storage}:1,efitype=4m,pre-enrolled-keys={keys}");
+    let tpm = format!("--tpmstate0 {storage}:1,version=v2.0");
+    let efi = (vm.firmware != Firmware::Bios).then_some(efi);
+    efi.into_iter().chain(vm.has_new_tpm.then_some(tpm)).collect()
+}
+
+/// Proxmox VE has no option for them.
+fn sectors(out: &mut Written, vm: &Vm, hardware: &Hardware) {
+    let mut arguments = Vec::new();
+    for (disk, port) in vm.disks.iter().zip(&hardware.disks) {
+        let (Sectors { logical, physical }, id) = (disk.sectors, key(*port));
+        if disk.sectors != Sectors::default() {
+            arguments.push(format!("-set device.{id}.logical_block_size={logical}"));
+            arguments.push(format!("-set device.{id}.physical_block_size={physical}"));
+        }
+    }
+    if !arguments.is_empty() {
+        out.line(format!("args: {}", arguments.join(" ")));
+    }
 }
 
 fn key(port: Port) -> String {
@@ -139,8 +175,9 @@ fn drives(out: &mut Written, hardware: &Hardware, volumes: &[String]) {
     }
     let has_pvscsi = hardware.disks.iter().any(|port| port.bus == Bus::Pvscsi);
     out.line(if has_pvscsi { "scsihw: pvscsi" } else { "scsihw: virtio-scsi-single" });
-    for (port, volume) in hardware.disks.iter().zip(volumes) {
-        out.line(format!("{}: {volume},discard=on", key(*port)));
+    for ((port, volume), serial) in hardware.disks.iter().zip(volumes).zip(&hardware.serials) {
+        let serial = serial.as_ref().map(|serial| format!(",serial={serial}")).unwrap_or_default();
+        out.line(format!("{}: {volume},discard=on{serial}", key(*port)));
     }
     for port in &hardware.cd_drives {
         out.line(format!("{}: none,media=cdrom", key(*port)));
@@ -160,6 +197,16 @@ mod tests {
         assert!(text.starts_with("#[a]\n#args%3A 1%25\n#qmdump%23\nname: a-b.c\n"), "{text}");
         let (_, with_option) = example(1, "ds:100,ro=1");
         assert!(config(&vm, &with_option).is_err());
+    }
+
+    /// Proxmox VE ran it as a machine of 2020, which QEMU is about to drop.
+    #[test]
+    fn windows_gets_a_version_of_its_machine() {
+        let (vm, placement) = example(1, "ds:1");
+        let vm = Vm { guest_os: "windows11-64".into(), ..vm };
+        let text = |qemu| config(&vm, &Placement { qemu, ..placement.clone() }).unwrap().text;
+        assert!(text(Some((10, 1))).contains("machine: pc-q35-10.1\n"));
+        assert!(text(None).contains("meta: creation-qemu="));
     }
 
     #[test]

@@ -25,19 +25,20 @@ use crate::commands::backup;
 pub struct Fill {
     /// An instant, archived or mounted disk that no other host uses
     disk: PathBuf,
-    /// Take the rest from this image instead. It must have the same contents; only its size and a
-    /// sample are compared. After `lunfs import`, this can be a SOURCE of that command; repeat it
-    /// for each LUN
+    /// Take the rest from this image instead. It must have the same contents; only its size, a
+    /// sample and the content IDs of a VMDK are compared. After `lunfs import`, this can be a
+    /// SOURCE of that command; repeat it for each LUN
     #[arg(long, value_name = "FILE|URL")]
     from: Vec<PathBuf>,
     /// Format of that image, instead of detecting it
     #[arg(long, value_name = "NAME", requires = "from")]
     from_format: Option<String>,
     /// Take that VMDK although a later link of its chain exists, its links differ in size, or
-    /// it differs from its manifest
+    /// it differs from its manifest. Take an image of another format in place of a VMDK
     #[arg(long, requires = "from")]
     from_as_is: bool,
-    /// With --from: nothing writes this device or NBD source until the disk is complete
+    /// With --from: nothing writes this source until the disk is complete, even if it is a device,
+    /// is NBD, or has the lock files of a VM
     #[arg(long, requires = "from")]
     source_is_frozen: bool,
     /// Drop the --rate of the copy or restore that has made the disk

@@ -1,10 +1,16 @@
 //! The output of `lunfs import`.
 
+use std::time::Instant;
+
+use anyhow::Result;
 use lunfs_api::record;
+use lunfs_import::vm::VmImport;
 use lunfs_import::vm::inspect::Inspected;
-use lunfs_import::vm::layout::Layout;
-use lunfs_terminal::out::{or_dash, outln};
+use lunfs_sys::text::encode;
+use lunfs_terminal::out::{errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::time::ms;
+use lunfs_vm::Connection;
 
 record! {
     /// The output of `--json` without `--to`.
@@ -85,11 +91,20 @@ record! {
     pub struct Imported {
         /// The name of the VM in VMware.
         pub name: String,
-        /// The path of its domain or configuration; null while it still runs on VMware.
+        /// The path of its domain or configuration, or that of its test; null while it still runs
+        /// on VMware.
         pub config: Option<String>,
         /// The paths of its disks. They exist once `config` does.
         #[each("a path")]
         pub disks: Vec<String>,
+        /// Its ID in Proxmox VE; null for libvirt.
+        #[unit(id)]
+        pub vmid: Option<u32>,
+        /// Its network cards, in order.
+        pub cards: Vec<Card>,
+        /// The commands of a shell that make it known to its manager.
+        #[each("a command")]
+        pub next: Vec<String>,
         /// What was not kept, for people.
         #[each("a text")]
         pub lost: Vec<String>,
@@ -99,6 +114,19 @@ record! {
         /// The duration of this run.
         #[unit(ms)]
         pub duration_ms: u64,
+    }
+}
+
+record! {
+    /// A network card of a new VM.
+    pub struct Card {
+        /// Its network in VMware.
+        pub network: String,
+        /// Its bridge, or `default` for that of the manager; null if it has none, and stays down.
+        pub bridge: Option<String>,
+        /// Its VLAN; null if it has none.
+        #[unit(id)]
+        pub tag: Option<u32>,
     }
 }
 
@@ -117,7 +145,7 @@ impl Listed {
         });
         Listed {
             name: vm.name,
-            file: inspected.origins.sources.shown(&inspected.found.at),
+            file: inspected.inventory.shown(&inspected.found),
             running: inspected.sign_of_life.is_some(),
             guest: vm.guest_os,
             uuid: vm.uuid,
@@ -166,11 +194,68 @@ impl Listed {
     }
 }
 
+impl Card {
+    fn of(nic: &lunfs_vm::Nic, connection: &Connection) -> Card {
+        let (bridge, tag) = match connection {
+            Connection::Bridge { name, tag } => (Some(name.clone()), tag.map(u32::from)),
+            Connection::Default => (Some("default".into()), None),
+            Connection::Down => (None, None),
+        };
+        Card { network: nic.network.clone(), bridge, tag }
+    }
+
+    fn shown(&self) -> String {
+        let place = match (self.bridge.as_deref(), self.tag) {
+            (None, _) => "stays down".into(),
+            (Some("default"), None) => "on the default network (see --bridge)".into(),
+            (Some(bridge), None) => format!("on {bridge}"),
+            (Some(bridge), Some(tag)) => format!("on {bridge}, VLAN {tag}"),
+        };
+        format!("{:?} {place}", self.network)
+    }
+}
+
 impl Imported {
-    pub(super) fn print(&self, state: &str, layout: &Layout) {
-        outln!("{} {state}", self.name);
+    /// What an import will give.
+    pub(super) fn planned(import: &VmImport<'_>) -> Imported {
+        let (vm, layout) = (&import.vm.found.vm, import.result());
+        let can_finish = import.test.is_some() || import.vm.sign_of_life.is_none();
+        Imported {
+            name: vm.name.clone(),
+            config: can_finish.then(|| encode(&layout.config)),
+            disks: layout.disks.iter().map(encode).collect(),
+            vmid: layout.vmid,
+            cards: vm
+                .nics
+                .iter()
+                .zip(&layout.connections)
+                .map(|(nic, at)| Card::of(nic, at))
+                .collect(),
+            next: Vec::new(),
+            lost: import.lost(),
+            transferred: 0,
+            duration_ms: 0,
+        }
+    }
+
+    /// Runs an import, and prints its warnings.
+    pub(super) fn by_running(import: &VmImport<'_>) -> Result<Imported> {
+        let began = Instant::now();
+        let outcome = import.run()?;
+        outcome.warnings.iter().for_each(|warning| errln!("{warning}"));
+        Ok(Imported {
+            next: outcome.next_steps,
+            transferred: outcome.bytes,
+            duration_ms: ms(began.elapsed()),
+            ..Imported::planned(import)
+        })
+    }
+
+    pub(super) fn print(&self, heading: &str, with_next: bool) {
+        outln!("{heading}");
         rows("disk", &self.disks);
+        rows("network", self.cards.iter().map(Card::shown));
         rows("not kept", &self.lost);
-        rows("next", [layout.next_step()]);
+        rows("next", self.next.iter().filter(|_| with_next));
     }
 }

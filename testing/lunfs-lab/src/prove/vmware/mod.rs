@@ -2,6 +2,9 @@
 //! from its own boot sector under libvirt while its disks are filled. It comes once from a
 //! directory, and once from a LUN with VMFS-6. It migrates to a machine with another name for that.
 
+pub mod conversion;
+pub mod wave;
+
 use std::fs;
 use std::path::Path;
 
@@ -25,18 +28,31 @@ for module in /modules/*; do insmod $module; done
 until [ -b /dev/sda -a -b /dev/sdb ]; do sleep 1; done
 second=/dev/$(basename $(realpath /sys/block/sd? | sort | tail -n 1))
 sum=$(head -c 16777216 $second | md5sum); echo guest | dd of=$second conv=fsync
+echo serials: $(cat /sys/class/dmi/id/product_serial; tail -c +5 /sys/block/sd?/device/vpd_pg80)
 echo seen: $(nproc) $(cat /sys/class/dmi/id/product_uuid /sys/class/net/eth0/address) $sum end
 exec sleep 9999"#;
 const MODULES: &[&str] = &["ahci", "vmw_pvscsi", "sd_mod", "e1000e", "vmxnet3"];
 
-/// The machine may have no KVM, and has no network.
-const START: &str = r#"
+const DISK_UUID: &str = "6000c29123456789abcdef0123456789";
+
+const IMPORT: &str = r#"
 lunfs import $from --to $d --name $n --devices $n --instant --source-is-frozen --rate 10K
-virt-xml-validate $d/$n/$n.xml domain
-sed "s/'kvm'/'qemu'/; s/host-model/maximum/; s/type='network'/type='user'/; /source network/d
-    s|<serial type='pty'/>|<serial type='file'><source path='$PWD/logs/$n' append='on'/></serial>|
-    /<console/d; /<graphics/d" $d/$n/$n.xml | lunfs libvirt-xml | virsh define /dev/stdin
-virsh start $n"#;
+virt-xml-validate $d/$n/$n.xml domain"#;
+
+/// Defines the domain `$n` for a machine that may have no KVM, and has no network.
+fn for_this_machine(file: &str) -> String {
+    let console = "<serial type='file'><source path='$PWD/logs/$n' append='on'/></serial>";
+    format!(
+        r#"sed "s/'kvm'/'qemu'/; s/host-model/maximum/; s/type='network'/type='user'/
+        /source network/d; s|<serial type='pty'/>|{console}|; /<console/d; /<graphics/d" {file} |
+        lunfs libvirt-xml | virsh define /dev/stdin"#
+    )
+}
+
+/// What a domain has written to its console.
+fn console(world: &World, name: &str) -> Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(world.path(&format!("logs/{name}")))?).into())
+}
 
 const COMPARE: &str = r#"
 for i in 0 1; do
@@ -72,14 +88,14 @@ pub fn run(params: &Params) -> Result<Measurement> {
         let names = format!("d={DIR} n={devices} from={from}");
         let run = |script: &str| machine.run(&format!("{names}\n{script}"));
         let sum = run("qemu-img convert old/d1-000002.vmdk second; head -c 16M second | md5sum")?;
-        run(START)?;
-        let console = || {
-            fs::read(world.path(&format!("logs/{devices}")))
-                .map(|it| String::from_utf8_lossy(&it).into_owned())
-        };
+        run(&format!("{IMPORT}\n{}; virsh start $n", for_this_machine("$d/$n/$n.xml")))?;
+        let console = || console(&world, devices);
         wait_within("the guest's report", BOOT_LIMIT, || Ok(console()?.contains("- end")))?;
         let wanted = format!("seen: 2 {} {sum:.32}", IDENTITY.join(" "));
         ensure!(console()?.contains(&wanted), "the guest has not {wanted}: {}", console()?);
+        let of_disk = if devices == "vmware" { DISK_UUID } else { &DISK_UUID[..20] };
+        let has_serials = console()?.contains("VMware-42 01 02") && console()?.contains(of_disk);
+        ensure!(has_serials, "the guest lacks its serials: {}", console()?);
         run(&format!(
             "virsh migrate --live --persistent --undefinesource $n '{}' tcp://127.0.0.2",
             other.uri()
@@ -130,5 +146,9 @@ fn build_vm(world: &World, machine: &Machine, seed: u64) -> Result<()> {
             scribble(&mut disks[1], seed + 1 + format as u64, 200);
         });
     }
-    Ok(())
+    machine
+        .run(&format!(
+            "echo disk.enableUUID=1 >>old/old.vmx; echo ddb.uuid={DISK_UUID} >>old/d1.vmdk"
+        ))
+        .map(drop)
 }
