@@ -248,21 +248,16 @@ fn an_instant_disk_takes_no_other_state_of_its_source() {
 /// Each import compared only its own data with the free space.
 #[test_needs(fuse)]
 fn the_data_that_instant_disks_of_any_host_lack_counts_as_taken() {
-    let (fixture, _a, _) = site("vmware-room");
-    let _b = fixture.mount("b");
-    let available = || json(&fixture, &["import", "old", "--to", "b", "--name", "x", "--dry-run"]);
-    let available = || available()["available"].as_u64().unwrap() >> 20;
-    let before = available();
+    let fixture = Fixture::new("vmware-room");
+    let _hosts = [fixture.mount("a"), fixture.mount("b")];
+    let free =
+        ok(&fixture, "df -B1M --output=avail a | tail -n 1").trim().parse::<usize>().unwrap();
+    Vm::create(&fixture.0.join("old/web"), vec![vec![1; (free * 2 / 3) << 20]]);
     ok(&fixture, &format!("{IMPORT} --instant --rate 1"));
-    let after = available();
-    assert!(after + 5 < before, "{before} {after}");
-    let free = ok(&fixture, "df -m --output=avail b | tail -n 1").trim().parse::<u64>().unwrap();
-    ok(&fixture, &format!("fallocate -l {}M b/ballast", available().min(free) - 4));
-    refused(&fixture, "lunfs import old --to b --name x", "instant disks have yet to fetch");
-    ok(
-        &fixture,
-        "rm b/ballast; for i in 0 1; do lunfs disk fill --full-speed a/web/web-$i.raw; done",
-    );
+    let second = "lunfs import old --to b --name x";
+    refused(&fixture, second, "instant disks have yet to fetch");
+    assert_eq!(run(&fixture, &format!("{second} --dry-run")).status.code(), Some(1));
+    ok(&fixture, &format!("{second} --instant --rate 1 --force"));
 }
 
 /// A table of zeroes in an OVA became zeroes in the disk, although its manifest told the damage.
