@@ -109,7 +109,8 @@ fn check_backups(world: &World, own: &Host, browser: &mut Browser) -> Result<()>
     let back_up = || lunfs_in(world, own, "backup create vms/db.raw --monitor 36h");
     ensure!(back_up().is_err(), "a backup has succeeded without a repository");
     browser.wait_for("#backups", "failed")?;
-    browser.wait_for("#notices", "has failed, and there is no good one")?;
+    browser.wait_for("#notices", "has failed on host node1, and there is no good one")?;
+    browser.screenshot(&crate::work_dir("prove")?.join("ui-troubled.png"))?;
     lunfs_in(world, own, "backup init")?;
     back_up()?;
     browser.wait_for("#backups", "last good")?;
