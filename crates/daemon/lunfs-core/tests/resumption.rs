@@ -529,6 +529,24 @@ fn a_guest_that_left_right_after_a_failed_flush_is_refused_for_that_reason() {
     }
 }
 
+/// The flush of another mount of its machine has failed, whose daemon also holds the redo log.
+#[test]
+fn a_guest_that_connects_after_a_failed_flush_is_refused_if_its_daemon_is_older() {
+    for has_failed in [false, true] {
+        with_site(SharedDisk, async |site| {
+            let holder = Export::new(&site.other, &site.machine, site.id, true).await;
+            assert!(holder.admits(2).await);
+            let connect = async |export: &Export| {
+                site.machine.failed_flushes.set(has_failed.into());
+                assert!(export.admits(GUEST).await);
+            };
+            site.daemon(true, Crash, connect).await;
+            let resumes = site.daemon(true, Restart, async |export| export.admits(GUEST).await);
+            assert_eq!(resumes.await, !has_failed);
+        });
+    }
+}
+
 /// Otherwise each of them would be flushed.
 #[test]
 fn overwrites_of_a_shared_disk_are_direct() {

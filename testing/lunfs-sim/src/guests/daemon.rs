@@ -235,7 +235,12 @@ impl Export {
     fn announce(&self, vm: &Vm) {
         vm.boot.set(Some(self.process.boot));
         vm.listed_by.borrow_mut().push(self.owner);
-        self.world.guests.machine(self.process.boot).processes.borrow_mut().insert(vm.client.pid);
+        let machine = self.world.guests.machine(self.process.boot);
+        machine.processes.borrow_mut().insert(vm.client.pid);
+        // A failure on the machine since this daemon opened the LUN also fails its next flush.
+        if self.location.machine.failed_flushes() < machine.failed_flushes.get() {
+            vm.has_failed_flush.set(true);
+        }
         self.disk.others(vm).iter().for_each(|other| other.has_rival.set(true));
     }
 
