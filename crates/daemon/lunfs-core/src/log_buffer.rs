@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A guest thread has the LUN write from the space, so the log is its only buffer. `layout` has the
-//! bytes of the file, and `export/redo_log` owns its header.
+//! bytes of the file, `flush` drops entries, and `export/redo_log` owns the header.
 //!
 //! Invariants:
 //! - An entry is published after its data, and before its change is acknowledged. A change that
@@ -13,6 +13,7 @@
 //! - R46: a segment is reused only when its entries are durable and nothing has a space in it.
 //! - A space has memory before it is handed out, so filling it cannot fail.
 
+mod flush;
 pub(crate) mod layout;
 mod segments;
 
@@ -24,6 +25,8 @@ use std::{fmt, io};
 
 use tokio::sync::Notify;
 
+pub use self::flush::Flush;
+use self::flush::Overtakers;
 use self::layout::{Descriptor, EntryKind, LogLayout};
 use self::segments::{Segments, Slot};
 
@@ -75,6 +78,7 @@ struct State {
     /// All entries before this one are durable, and the header says so.
     durable: u64,
     in_flight: BTreeSet<u64>,
+    overtakers: Overtakers,
     /// The latest entry for each chunk, and the latest that covers the whole file.
     chunks: BTreeMap<u64, u64>,
     whole_file: u64,
@@ -112,6 +116,7 @@ impl Default for LogBuffer {
             next: 1,
             durable: 1,
             in_flight: BTreeSet::new(),
+            overtakers: Overtakers::default(),
             chunks: BTreeMap::new(),
             whole_file: 0,
         };
@@ -172,17 +177,7 @@ impl LogBuffer {
 
     /// No change before this sequence number is in flight.
     pub(crate) fn ended_before(&self) -> u64 {
-        let state = self.lock();
-        state.in_flight.first().copied().unwrap_or(state.next)
-    }
-
-    /// Drops the entries before `sequence`. The header no longer counts them.
-    pub(crate) fn drop_before(&self, sequence: u64) {
-        let mut state = self.lock();
-        if sequence > state.durable {
-            state.durable = sequence;
-            state.chunks.retain(|_, last| *last >= sequence);
-        }
+        self.lock().ended_before()
     }
 
     /// The latest entry that may overlap a range.
@@ -217,6 +212,10 @@ impl LogBuffer {
 }
 
 impl State {
+    fn ended_before(&self) -> u64 {
+        self.in_flight.first().copied().unwrap_or(self.next)
+    }
+
     fn last_of(&self, at: u64, len: u64) -> u64 {
         let latest = self.chunks.range(chunks(at, len)).map(|(_, last)| *last);
         latest.fold(self.whole_file, u64::max)
@@ -295,7 +294,11 @@ impl Entry {
     #[must_use]
     pub fn publish(self) -> bool {
         self.file.publish(self.descriptor_at, self.sealed);
-        self.sequence >= self.buffer.lock().disarmed_at
+        let mut state = self.buffer.lock();
+        if (state.durable..self.sequence).contains(&state.ended_before()) {
+            state.overtakers.add(self.sequence, self.descriptor_at);
+        }
+        self.sequence >= state.disarmed_at
     }
 }
 

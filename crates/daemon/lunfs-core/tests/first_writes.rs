@@ -1,8 +1,9 @@
 //! First writes of a guest thread, to blocks that the core has lent it (R45).
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, Route, Volume};
 use lunfs_format::kind;
@@ -297,4 +298,69 @@ fn no_flush_bypasses_the_core_while_another_export_has_the_loan() {
         assert!(guest.write(B, B, 2).await);
         assert!(!second.file.cache.is_clean(guest.env.clock.now()));
     });
+}
+
+/// Runs a scenario, after which the daemon dies. Returns the first byte that the guest then reads.
+fn first_byte_after_resuming(scenario: impl AsyncFnOnce(&Guest)) -> u8 {
+    let (env, time, lun) = env_with_lun(64 * MIB);
+    block_on(&time, async {
+        mkfs(&env).await;
+        let (machine, dying) = (machine(1), mount(&env, "a").await);
+        let work = async {
+            let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
+            let guest = start(&env, &lun, &dying, export).await;
+            scenario(&guest).await;
+            guest.disk
+        };
+        let disk = served(&[&dying], Box::pin(work)).await;
+        env.fence.release_liveness_lock(dying.slot());
+        let next = mount(&env, "a").await;
+        let resume = async {
+            let export = Export::new(&next, &machine, disk, false).await;
+            assert!(export.admits(1).await);
+            byte_at(&next, disk, 0).await
+        };
+        then_unmount(&next, Box::pin(resume)).await
+    })
+}
+
+/// Writes 1 and 2 to the first block at once. The LUN executes 1 last.
+async fn write_in_reverse_order(guest: &Guest) {
+    let delay = Fault::Delayed(Duration::from_millis(5));
+    guest.lun.once(delay, |request| request.data.starts_with(&[1; 512]));
+    assert_eq!(join(guest.write(0, B, 1), guest.write(0, B, 2)).await, (true, true));
+    assert_eq!(guest.read(0).await, 1);
+}
+
+/// A flush dropped no entry that followed one in flight, and the replay let the later entry win.
+#[test]
+fn of_overlapping_writes_the_flushed_one_stays_although_an_older_write_is_slow() {
+    let byte = first_byte_after_resuming(async |guest| {
+        assert!(guest.write(2 * B, B, 3).await);
+        guest.lun.once(Fault::Hold, |request| request.data.starts_with(&[7; 512]));
+        let overlap = async {
+            write_in_reverse_order(guest).await;
+            guest.flush().await;
+            assert_eq!(guest.lun.held().len(), 1, "the older write is in flight");
+        };
+        let first_to_end = select(Box::pin(guest.write(B, B, 7)), Box::pin(overlap)).await;
+        assert!(matches!(first_to_end, Either::Right(_)));
+    });
+    assert_eq!(byte, 1);
+}
+
+/// Logged overwrites change no map, so the end of an earlier flush let the next one bypass the
+/// core, which alone drops entries.
+#[test]
+fn no_flush_bypasses_the_core_while_the_redo_log_has_entries() {
+    let byte = first_byte_after_resuming(async |guest| {
+        assert!(guest.write(0, B, 3).await);
+        guest.host.data.fsync(guest.disk).await.expect("fsync");
+        write_in_reverse_order(guest).await;
+        guest.export.file.permit_flushes();
+        assert!(!guest.export.file.cache.is_clean(guest.env.clock.now()));
+        guest.flush().await;
+        assert!(guest.export.file.cache.is_clean(guest.env.clock.now()));
+    });
+    assert_eq!(byte, 1);
 }

@@ -441,6 +441,40 @@ fn a_death_at_any_step_leaves_whole_entries_that_are_not_durable() {
     assert_eq!(seen, [vec![old], vec![], vec![new]]);
 }
 
+/// The writes complete in another order than that of their entries, and one during the flush.
+#[test]
+fn a_flush_drops_the_entries_that_have_overtaken_a_slow_one_from_the_oldest_on() {
+    let mut seen = Vec::new();
+    for changes in 0..4 {
+        let dir = LogDir::new();
+        let log = dir.serving();
+        let [_slow, first, second, third] =
+            [0, 1, 2, 3].map(|at| dir.entry(&log, &change(at, b"x")));
+        assert!(second.publish() && first.publish());
+        let flush = log.start_flush();
+        assert!(third.publish());
+        dir.faults.changes_left.set(changes);
+        log.flushed(flush, None).expect("flushed");
+        seen.push(offsets_now(&dir));
+    }
+    seen.dedup();
+    assert_eq!(seen, [vec![1, 2, 3], vec![2, 3], vec![3]]);
+}
+
+#[test]
+fn a_flush_leaves_an_entry_that_has_the_memory_of_one_that_a_later_flush_has_dropped() {
+    let dir = LogDir::new();
+    let log = dir.serving();
+    let slow = dir.entry(&log, &change(0, b"slow"));
+    dir.write(&log, 1, b"fast");
+    let earlier = log.start_flush();
+    assert!(slow.publish());
+    flush(&log);
+    (2..4).for_each(|at| dir.write(&log, at, b"new"));
+    log.flushed(earlier, None).expect("flushed");
+    assert_eq!(offsets_now(&dir), [2, 3]);
+}
+
 #[test]
 fn clean_shutdown_leaves_no_log() {
     let dir = LogDir::new();

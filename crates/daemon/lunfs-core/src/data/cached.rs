@@ -23,6 +23,7 @@ use crate::error::Result;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, decode_entry};
 use crate::inode::state::InodeState;
 use crate::inode::tree_of;
+use crate::log_buffer::LogBuffer;
 use crate::map_cache::{FileIo, KnownExtent, MapCache, Opening, WriteOpening, WriteTerms};
 use crate::store::load::HeldTree;
 use crate::store::tree;
@@ -116,7 +117,7 @@ impl DataPath {
     }
 
     /// Marks a cache as clean if the file's data depends on no record that is not durable (R43).
-    pub(crate) fn mark_if_clean(&self, file: FileId, cache: &Arc<MapCache>) {
+    pub(crate) fn mark_if_clean(&self, file: FileId, cache: &Arc<MapCache>, log: &LogBuffer) {
         let Some(disk) = self.locks.try_shared_if_held(file.into()) else { return };
         let id = self.inodes.current_ref(file).top.map_or(file, FileId::from);
         let Some(guard) = self.locks.try_shared_if_held(id.into()) else { return };
@@ -126,7 +127,7 @@ impl DataPath {
             && self.store.journal().has_committed_data(&[file.addr, id.addr]);
         if is_clean && self.device.has_lease() && self.device.env.lun.has_plain_flush() {
             self.register(cache, &SharedContents { id, guard, disk: Some(disk) });
-            cache.set_clean(self.device.lease_until());
+            cache.set_clean(self.device.lease_until(), log);
         }
     }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::redo_log::Change;
+use super::redo_log::{Change, RedoLog};
 use super::{BlockFile, Writable};
 use crate::data::transfer::DirectPermit;
 use crate::device::policy::Origin;
@@ -209,11 +209,11 @@ impl BlockFile {
     }
 
     /// R43: each of its changes is an overwrite of committed blocks.
-    pub(super) fn mark_anchored_clean(&self) {
+    pub(super) fn mark_anchored_clean(&self, log: &RedoLog) {
         let device = &self.volume.device;
         if device.has_lease() && device.env.lun.has_plain_flush() {
             device.map_caches.add(&self.cache);
-            self.cache.set_clean(device.lease_until());
+            self.cache.set_clean(device.lease_until(), &log.buffer);
         }
     }
 }

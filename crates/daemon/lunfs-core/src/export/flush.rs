@@ -47,10 +47,10 @@ impl BlockFile {
 
     /// Lets a guest thread flush the LUN itself, if that is all the file needs (R43).
     pub fn permit_flushes(&self) {
-        if self.redo_log().is_some_and(|log| !log.has_uninformed()) {
+        if let Some(log) = self.redo_log().filter(|log| !log.has_uninformed()) {
             match self.is_anchored() {
-                true => self.mark_anchored_clean(),
-                false => self.volume.data.mark_if_clean(self.id, &self.cache),
+                true => self.mark_anchored_clean(log),
+                false => self.volume.data.mark_if_clean(self.id, &self.cache, &log.buffer),
             }
         }
     }

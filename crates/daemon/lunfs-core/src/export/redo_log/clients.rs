@@ -155,7 +155,7 @@ impl RedoLog {
     /// Discards the log after a clean unmount, when everything is durable.
     pub fn forget(&self) {
         let mut state = self.state.borrow_mut();
-        self.buffer.drop_before(self.buffer.disarm());
+        self.buffer.drop_all();
         state.header.clients.clear();
         state.uninformed.clear();
         drop(state);

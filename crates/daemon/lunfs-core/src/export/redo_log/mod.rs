@@ -28,7 +28,7 @@ use super::machine::{Client, LogFile};
 use crate::env::{Bytes, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::log_buffer::layout::EntryKind;
-use crate::log_buffer::{Entry, LogBuffer};
+use crate::log_buffer::{Entry, Flush, LogBuffer};
 
 mod arming;
 mod clients;
@@ -128,13 +128,6 @@ struct State {
     has_warned: bool,
 }
 
-/// A flush in progress.
-#[derive(Clone, Copy, Debug)]
-pub struct Flush {
-    /// The flush covers all entries before this one.
-    upto: u64,
-}
-
 impl Drop for RedoLog {
     /// A map cache may outlive the log, and must not keep its file locked.
     fn drop(&mut self) {
@@ -215,22 +208,21 @@ impl RedoLog {
 
     /// Precedes a flush of the file, which covers the changes that have completed by now (R24).
     pub fn start_flush(&self) -> Flush {
-        Flush { upto: self.buffer.ended_before() }
+        self.buffer.start_flush()
     }
 
     /// Drops the entries that a successful flush covers. `change`: the change time that it has made
     /// durable. After an error the entries stay.
-    pub fn flushed(&self, Flush { upto }: Flush, change: Option<u64>) -> Result<()> {
+    pub fn flushed(&self, flush: Flush, change: Option<u64>) -> Result<()> {
         let mut state = self.state.borrow_mut();
-        assert!(upto <= self.buffer.ended_before(), "R24: a flush covers no change in flight");
         let change = change.unwrap_or(state.header.durable_ctime);
         let is_known = std::mem::replace(&mut state.header.durable_ctime, change) == change;
-        if upto > state.first_valid() || !is_known {
-            state.discard_before(&self.location, upto)?;
+        if flush.upto > state.first_valid() || !is_known {
+            state.discard_before(&self.location, flush.upto)?;
         }
         // R46: after the header. A guest thread now reuses their memory and overwrites their blocks
         // without an entry, and a replay after a crash must not see them.
-        self.buffer.drop_before(upto);
+        self.buffer.drop_flushed(flush);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! What a replay writes: each byte once, with its last value.
 //!
-//! A log may still have entries that a client's flush has made durable, since an older change was
-//! in flight. Replayed in order, an early one would overwrite a later one, and a crash between the
-//! two would lose a flushed write.
+//! A log may have entries whose changes are durable, as after an `fsync` on the mount. Replayed in
+//! order, an early one would overwrite a later one, and a crash between the two would lose a synced
+//! write.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
