@@ -3,6 +3,7 @@
 //! Two hosts export the disk, and may hang at any time with a write in flight. A third removes the
 //! anchor, changes the map, and anchors the disk again. Every step but a write's runs under the
 //! disk's lock, and is admitted by the shipped table of states. The first host also grows the disk.
+//! The daemon of the second may die under its guest, which resumes on the next one.
 
 use lunfs_format::Holder;
 use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation, User};
@@ -14,6 +15,7 @@ use crate::explore::{Goal, Goals};
 /// How often the map changes.
 const CHANGES_MAX: u8 = 2;
 const OWNED: &str = "a write lands only in blocks that durably belong to the disk";
+const ORDERED: &str = "no write of a guest lands after a later one of that guest";
 
 /// A rule that can be taken out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum Rule {
     Takeover,
     /// A growth is committed before an export uses it.
     Commit,
+    /// A guest resumes only after the takeover of its dead daemon.
+    Outlast,
 }
 
 /// The parameters.
@@ -61,7 +65,12 @@ pub struct State {
     /// The first host has grown the disk in memory, and holds its lock.
     has_pending_growth: bool,
     hosts: [Host; 2],
+    /// The dead daemon of the second host, until its takeover.
+    dead: Option<Host>,
+    /// Its guest has written through the next one.
+    has_later_write: bool,
     has_stray_write: bool,
+    has_reordered_write: bool,
 }
 
 /// A step. Most name their host.
@@ -83,6 +92,12 @@ pub enum Action {
     Wake(usize),
     /// It is fenced and recovered, and its machine mounts again.
     TakeOver(usize),
+    /// The daemon of the second host dies, and the next one mounts.
+    Crash,
+    /// The LUN executes the write of the dead one.
+    LandLate,
+    /// That daemon is recovered.
+    Recover,
     /// The first host appends to the disk.
     Grow,
     /// It commits that.
@@ -103,7 +118,8 @@ impl Anchoring {
         let counts = |host: &&Host| host.has_marker && (self.has(Rule::Takeover) || !host.is_hung);
         let user = User { host: Holder::default(), is_local: false, name: None, pid: 0 };
         let export = Fact { condition: Condition::ExportedElsewhere, user: Some(user) };
-        let mut facts = Vec::from_iter(state.hosts.iter().filter(counts).map(|_| export.clone()));
+        let daemons = state.hosts.iter().chain(&state.dead);
+        let mut facts = Vec::from_iter(daemons.filter(counts).map(|_| export.clone()));
         facts.extend(
             state.is_anchored.then_some(Fact { condition: Condition::Anchored, user: None }),
         );
@@ -118,20 +134,28 @@ impl Anchoring {
         }
         let has_lock = index == 0 || !state.has_pending_growth;
         let may_load = state.is_anchored && (host.has_marker || !self.has(Rule::MarkFirst));
+        let is_admitted = index == 0 || state.dead.is_none() || !self.has(Rule::Outlast);
+        let may_submit = is_admitted && host.has_marker && host.map.is_some();
         let steps = [
             (true, Action::Hang(index)),
             (has_lock, Action::Mark(index)),
             (has_lock && may_load, Action::Load(index)),
-            (host.has_marker && host.map.is_some() && host.write.is_none(), Action::Submit(index)),
+            (may_submit && host.write.is_none(), Action::Submit(index)),
             (has_lock && (host.write.is_none() || !self.has(Rule::Drain)), Action::End(index)),
             (index == 0 && state.is_anchored && !state.durable.is_grown, Action::Grow),
             (index == 0, Action::Commit),
+            (index == 1 && state.dead.is_none(), Action::Crash),
         ];
         actions.extend(steps.into_iter().filter_map(|(may, action)| may.then_some(action)));
     }
 }
 
 impl State {
+    fn land(&mut self, Map { changes, is_grown }: Map) {
+        self.has_stray_write |=
+            changes != self.durable.changes || (is_grown && !self.durable.is_grown);
+    }
+
     fn commit(&mut self) {
         self.durable.is_grown |= std::mem::take(&mut self.has_pending_growth);
     }
@@ -147,6 +171,7 @@ impl Model for Anchoring {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         (0..state.hosts.len()).for_each(|index| self.actions_of(state, index, actions));
+        actions.extend([Action::LandLate, Action::Recover]);
         actions.extend(self.admits(state, Operation::Anchor).then_some(Action::Toggle));
         let changes = [Operation::Write, Operation::Snapshot, Operation::Shrink, Operation::Move];
         let may_change = changes.into_iter().any(|operation| self.admits(state, operation));
@@ -167,9 +192,19 @@ impl Model for Anchoring {
             }
             Action::Submit(host) => state.hosts[host].write = state.hosts[host].map,
             Action::Land(host) => {
-                let Map { changes, is_grown } = state.hosts[host].write.take()?;
-                state.has_stray_write |=
-                    changes != state.durable.changes || (is_grown && !state.durable.is_grown);
+                let map = state.hosts[host].write.take()?;
+                state.land(map);
+                state.has_later_write |= host == 1 && state.dead.is_some();
+            }
+            Action::Crash => state.dead = Some(std::mem::take(&mut state.hosts[1])),
+            Action::LandLate => {
+                let map = state.dead.as_mut()?.write.take()?;
+                state.land(map);
+                state.has_reordered_write |= state.has_later_write;
+            }
+            Action::Recover => {
+                state.dead = None;
+                state.has_later_write = false;
             }
             Action::End(host) => {
                 (state.hosts[host].has_marker, state.hosts[host].map) = (false, None);
@@ -189,13 +224,16 @@ impl Model for Anchoring {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always(OWNED, |_, state: &State| !state.has_stray_write)]
+        vec![
+            Property::always(OWNED, |_, state: &State| !state.has_stray_write),
+            Property::always(ORDERED, |_, state: &State| !state.has_reordered_write),
+        ]
     }
 }
 
 impl Goals for Anchoring {
     fn is_fault(&self, action: &Action) -> bool {
-        matches!(action, Action::Hang(_) | Action::Wake(_))
+        matches!(action, Action::Hang(_) | Action::Wake(_) | Action::Crash)
     }
 
     fn goals(&self) -> Vec<Goal<State>> {
@@ -213,7 +251,11 @@ pub fn cases() -> Vec<Case> {
     let case = |name, without: Option<Rule>| Case {
         name,
         protocol: Protocol::Anchors(Anchoring { without }),
-        expect: if without.is_some() { Expect::Violates(OWNED) } else { Expect::Holds },
+        expect: match without {
+            None => Expect::Holds,
+            Some(Rule::Outlast) => Expect::Violates(ORDERED),
+            Some(_) => Expect::Violates(OWNED),
+        },
         is_slice: true,
     };
     vec![
@@ -222,5 +264,6 @@ pub fn cases() -> Vec<Case> {
         case("anchors whose marker goes before the last write", Some(Rule::Drain)),
         case("anchors that ignore a silent host", Some(Rule::Takeover)),
         case("anchors that use a growth before its commit", Some(Rule::Commit)),
+        case("anchors whose guest resumes beside its dead daemon", Some(Rule::Outlast)),
     ]
 }

@@ -4,8 +4,9 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{join, select};
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, FileId, Kind, Progress, Result, Volume, WriteBackLimits};
 use lunfs_rules::disk_state::Condition;
@@ -295,4 +296,68 @@ fn a_guest_resumes_on_an_anchored_disk_unless_its_log_would_be_replayed_there() 
             .await;
         });
     }
+}
+
+/// A daemon died with a write in flight, while another host had the disk's lock. So its successor
+/// waited for no takeover, and the old write replaced a later one that had been acknowledged.
+#[test]
+fn no_late_write_of_a_dead_daemon_replaces_a_later_one_of_its_machine() {
+    // The guest resumes, or is killed and started again.
+    for next_process in [1, 2] {
+        with_volume(async |env, lun| {
+            let other = mount(env, "b").await;
+            served(&[&other], write_after_a_dead_daemon(env, lun, &other, next_process)).await;
+        });
+    }
+}
+
+async fn write_after_a_dead_daemon(env: &Env, lun: &MemoryLun, other: &Rc<Volume>, process: u64) {
+    let dying = mount(env, "a").await;
+    let on = machine(1);
+    let (id, _theirs) = served(&[&dying], async {
+        let id = anchored(&dying).await;
+        let ours = Export::new(&dying, &on, id, true).await;
+        ours.enter(1).await.unwrap();
+        let theirs = guest_on(other, 2, id).await;
+        let second = Duration::from_secs(1);
+        let late = Fault::Late { error: 10 * second, landing: second };
+        lun.once(late, |request| request.data.starts_with(&[1; 512]));
+        ours.abandon_write(0, &[1; 512]);
+        (id, theirs)
+    })
+    .await;
+    on.processes.borrow_mut().retain(|pid| *pid == process);
+    // Under the old name, the mount of a local LUN would be refused until the write has ended.
+    let next = mount(env, "c").await;
+    let drain = async {
+        sleep(env, 1_500).await;
+        env.fence.release_liveness_lock(dying.slot());
+    };
+    let resume = async {
+        let export = Export::new(&next, &on, id, true).await;
+        assert_eq!(export.file.read(0, 1).await.unwrap(), [0], "the write is in flight");
+        export.enter(process).await.unwrap();
+        export.write(0, &[2; 512]).await;
+        sleep(env, 2_000).await;
+        assert_eq!(export.file.read(0, 1).await.unwrap(), [2]);
+    };
+    served(&[&next], join(drain, resume)).await;
+}
+
+#[test]
+fn a_client_waits_for_a_live_daemon_of_its_machine_only_if_both_serve_it() {
+    beside_a_host_that_hangs(async |env, _, [a, b]| {
+        served(&[b], async {
+            let (id, on) = (anchored(a).await, machine(1));
+            let first = Export::new(a, &on, id, true).await;
+            let second = Export::new(b, &on, id, true).await;
+            first.enter(1).await.unwrap();
+            within(env, 500, second.enter(2)).await.unwrap();
+            let began = env.clock.now();
+            within(env, 4_000, second.enter(1)).await.unwrap();
+            assert!(env.clock.now().since(began) > Duration::from_secs(1), "two heartbeats");
+            assert_eq!(a.counters().takeovers + b.counters().takeovers, 0);
+        })
+        .await;
+    });
 }

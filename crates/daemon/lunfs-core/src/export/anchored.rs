@@ -9,6 +9,8 @@
 //!
 //! Invariants:
 //! - The marker is stored before the map is read, and removed after the last request has ended.
+//! - A client starts after the last write of a dead daemon that has served it, or a process before
+//!   it on its machine. No lock orders the two.
 //! - No request changes metadata. So none has an entry in the redo log, or a change time.
 //! - Only whole sectors are written: a read-modify-write could undo the write of another host.
 //! - Every flush reaches the LUN, since a guest may rely on it for the writes of other hosts.
@@ -20,6 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::machine::Client;
 use super::redo_log::{Change, RedoLog};
 use super::{BlockFile, Writable};
 use crate::data::transfer::DirectPermit;
@@ -124,6 +127,34 @@ impl BlockFile {
     pub(super) async fn grow_anchored(&self, size: u64) -> Result<()> {
         self.volume.disks.resize_disk(self.id, size).await?;
         self.volume.disks.load_anchored(self.id, &self.cache).await.map(drop)
+    }
+
+    /// Waits until no dead daemon of this machine can still write for this client, or for a process
+    /// that has ended. Such a write could replace a later one that is acknowledged.
+    pub(super) async fn outlast_dead_daemons(&self, client: Option<Client>) -> Result<()> {
+        let members = &self.volume.members;
+        let began = self.volume.device.now();
+        let is_superseded = |&[pid, start]: &[u64; 2]| {
+            let process = Client { pid, start, socket: 0 };
+            process.is(client) || !self.machine.is_alive(&process)
+        };
+        let have_ended = async || {
+            let mut listings = self.listings_of_machine().await?;
+            listings.retain(|listing| listing.processes.iter().any(is_superseded));
+            for daemon in listings.into_iter().map(|listing| listing.host) {
+                let is_alive = daemon == members.me() || members.was_alive_after(daemon, began);
+                if !is_alive && members.confirm_incarnation(daemon).await? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        };
+        if members.recover_until(have_ended).await? {
+            return Ok(());
+        }
+        let why = "a dead daemon of this machine may still write the anchored disk; nothing was \
+                   done: try again when `lunfs hosts` no longer shows it";
+        Err(Error::new(Kind::Busy, why))
     }
 
     fn has_unlisted_client(&self) -> bool {

@@ -167,18 +167,24 @@ impl Membership {
     }
 
     /// Whether `host` was alive after `other` had joined, and so cannot be its predecessor on one
-    /// machine. That takes one heartbeat more than a dead host can have in flight.
+    /// machine.
     pub(super) fn was_alive_beside(&self, host: &Heartbeat, other: &Heartbeat) -> bool {
-        let monitored = self.monitored.borrow();
-        let of = |heartbeat: &Heartbeat| {
-            let peer = monitored.get(&heartbeat.slot);
-            // Equivalent mutation (with true): the caller has just observed both slots.
-            peer.filter(|peer| peer.observation.seen().incarnation == heartbeat.incarnation)
-        };
+        let joined = self.with_peer(holder_of(other), |peer| peer.joined);
+        joined.is_some_and(|joined| self.was_alive_after(holder_of(host), joined))
+    }
+
+    /// Whether this host has seen one heartbeat more since then than a dead host can have in flight.
+    pub(crate) fn was_alive_after(&self, host: Holder, since: Instant) -> bool {
         let late = if self.device.intents.get().is_some() { OVERLAP_MAX } else { 1 };
-        let first = OVERLAP_MAX - late;
         // Equivalent mutation (> with >=): one nanosecond.
-        of(host).zip(of(other)).is_some_and(|(host, other)| host.images[first].0 > other.joined)
+        self.with_peer(host, |peer| peer.images[OVERLAP_MAX - late].0 > since) == Some(true)
+    }
+
+    /// `None` unless the last read of its slot showed this incarnation.
+    fn with_peer<T>(&self, host: Holder, read: impl FnOnce(&MonitoredSlot) -> T) -> Option<T> {
+        let monitored = self.monitored.borrow();
+        let peer = monitored.get(&host.slot)?;
+        (holder_of(peer.observation.seen()) == host).then(|| read(peer))
     }
 
     /// The other hosts that were running at the last read, unless they are silent or gone.
