@@ -8,7 +8,8 @@
 //!
 //! Findings:
 //! - R23: a guest reads anything but its last acknowledged write, or a new guest anything older
-//!   than the last flush. Breaches of R24, and early migrations, end this way too.
+//!   than the last flush. Breaches of R24, early migrations, and late writes to an anchored disk
+//!   end this way too.
 //! - R25: a guest resumes although another has written, or is refused without a reason. A writer
 //!   that could also have run beside it does not count (`Export::is_beside`).
 //! - R26: a guest is admitted beside a writer, or refused after a clean migration; the end of a
@@ -94,6 +95,8 @@ impl GuestOptions {
                 14..20 => Some(Aim::WriteBeyondEnd),
                 20..32 => Some(Aim::FlushBesideRecord),
                 32..42 => Some(Aim::TrimBesideWrite),
+                42..50 => Some(Aim::OverlappingWrites),
+                50..56 => Some(Aim::LateAnchoredWrite),
                 _ => None,
             },
             anchors: false,
@@ -101,7 +104,8 @@ impl GuestOptions {
         let (rivals, neighbours) = match drawn.aim {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
             Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
-            Some(Aim::WriteBeyondEnd | Aim::TrimBesideWrite) => (0, None),
+            Some(Aim::WriteBeyondEnd | Aim::TrimBesideWrite | Aim::OverlappingWrites) => (0, None),
+            Some(Aim::LateAnchoredWrite) => return GuestOptions { anchors: true, ..drawn },
             Some(Aim::FlushBesideRecord) => {
                 let (think, deaths) = (MILLISECOND / 2, drawn.deaths / 10);
                 return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };
@@ -109,6 +113,12 @@ impl GuestOptions {
             None => return GuestOptions { anchors: rng.percent(25), ..drawn },
         };
         GuestOptions { rivals, neighbours, deaths: drawn.deaths / 10, ..drawn }
+    }
+
+    /// Whether each daemon gets a new name, with which it can mount a local LUN before the writes of
+    /// its predecessor have ended.
+    pub fn renames_hosts(&self) -> bool {
+        self.aim == Some(Aim::LateAnchoredWrite)
     }
 
     /// Whether the run aims at a plain file that several machines write.

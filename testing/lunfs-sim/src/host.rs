@@ -174,8 +174,12 @@ pub async fn mount(
     process: &Rc<Process>,
     has_parent: bool,
 ) -> Option<Rc<Volume>> {
+    let is_renamed = world.guests.options.get().is_some_and(|guests| guests.renames_hosts());
     let options = MountOptions {
-        name: format!("host{}", process.host),
+        name: match is_renamed && !world.lun.is_array() {
+            true => format!("host{}-{owner}", process.host),
+            false => format!("host{}", process.host),
+        },
         read_only: false,
         machines: lunfs_core::Machines::Several,
         identity: identity(process, owner, has_parent),

@@ -161,6 +161,10 @@ stats! {
     guests_kept_out,
     /// Changes that guests have made to anchored disks.
     anchored_writes,
+    /// Daemons that died with such a change in flight.
+    deaths_in_anchored_writes,
+    /// Overlapping writes whose winner a guest has read after a flush.
+    overlaps_flushed,
     /// Anchors that were removed, while guests may have waited.
     anchors_removed,
     /// Guests that resumed after another had written before the recovery of their daemon.

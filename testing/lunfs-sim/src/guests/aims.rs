@@ -28,12 +28,16 @@ pub enum Aim {
     FlushBesideRecord,
     /// A guest trims an extent while it writes there and flushes, and then dies with its daemon.
     TrimBesideWrite,
+    /// A guest flushes and reads overlapping writes, beside an older one. Then its daemon dies.
+    OverlappingWrites,
+    /// A daemon dies in a write to an anchored disk, and the next one mounts before that has landed.
+    LateAnchoredWrite,
 }
 
 impl Export {
     pub(super) fn aims_at(&self, aim: Aim) -> bool {
         self.options.aim == Some(aim)
-            && self.disk.sharers.is_none()
+            && (self.disk.sharers.is_none() || aim == Aim::LateAnchoredWrite)
             && self.world.guests.has_faults.get()
     }
 
@@ -79,6 +83,11 @@ impl Export {
     /// Kills this daemon and its guest, so that the next guest finds only what is durable.
     pub(super) async fn die_with_guest(&self, vm: &Vm) {
         self.world.guests.kill(&self.disk, vm);
+        self.die().await;
+    }
+
+    /// Kills this daemon, and never returns.
+    pub(super) async fn die(&self) {
         self.crash(self.owner);
         std::future::pending::<()>().await;
     }

@@ -7,6 +7,7 @@ use lunfs_core::{Kind, Progress, Result, Volume};
 use super::contents::{DISK_SIZE, EXTENT};
 use super::daemon::Export;
 use crate::lun::faults::MILLISECOND;
+use crate::world::Process;
 
 /// The extents by which it grows at most.
 const GROWTH_MAX: u64 = 4;
@@ -33,6 +34,16 @@ impl Export {
         let all = self.disk.anchored_by.as_ref().filter(|_| file.is_anchored())?;
         all.borrow_mut().push((self.owner, self.world.model.tick()));
         Some(Anchored(self))
+    }
+
+    /// Whether one of these daemons has died with a write in flight that may be to this disk. While
+    /// that is anchored, no lock orders the write: it is still a request of its guest, and other
+    /// guests must keep away from its range, as on any shared LUN.
+    pub(super) fn has_late_writer(&self, is_meant: impl Fn(&Process) -> bool) -> bool {
+        let world = &self.world;
+        let is_late =
+            |daemon| !self.is_serving(Some(daemon)) && is_meant(&world.host_process(daemon));
+        self.disk.anchored_by.is_some() && world.lun.writers().into_iter().any(is_late)
     }
 
     /// Whether the export ends between two connections.

@@ -1,25 +1,26 @@
 //! The requests of an admitted guest. An NBD client's run on the core thread. Any other
 //! guest first tries direct I/O, as its thread does.
 
+mod aimed;
+
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{OptionFuture, join, join_all, join4};
+use futures_util::future::{OptionFuture, join, join_all};
 use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
 use lunfs_core::{CachedIo, DirectPermit, FileIo, Kind, MapCache, Result};
 
-use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
 use super::{Disk, Vm};
 use crate::executor::Owner;
 use crate::lun::HostLun;
 use crate::lun::faults::MILLISECOND;
+use crate::world::Process;
 
 pub(super) struct Connection<'a> {
     export: &'a Export,
@@ -73,13 +74,11 @@ impl<'a> Connection<'a> {
             self.file.permit_flushes();
         }
         if rng.percent(self.export.options.flushes) {
-            return self.flush().await;
+            self.flush().await;
+            return;
         }
-        if self.export.aims_at(Aim::WriteBeyondEnd) && rng.percent(3) {
-            return self.write_beyond_end().await;
-        }
-        if self.export.aims_at(Aim::TrimBesideWrite) && rng.percent(30) {
-            return self.trim_beside_write().await;
+        if self.maybe_aim().await {
+            return;
         }
         if rng.percent(2) && self.file.is_disk {
             return self.toggle_snapshot().await;
@@ -95,7 +94,7 @@ impl<'a> Connection<'a> {
         let Some(_busy) = self.export.occupy(&range) else { return };
         match kind {
             0..7 => self.change(&range, ZEROES).await,
-            7..20 => self.read(range.clone()).await,
+            7..20 => drop(self.read(range.clone()).await),
             20..28 => self.read_on_mount(range.clone()).await,
             _ => self.change(&range, self.export.world.model.tick()).await,
         }
@@ -109,58 +108,18 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Writes the last block of an extent, trims the others and flushes, all at about one time.
-    async fn trim_beside_write(&self) {
-        let (Export { world, rng, .. }, extent) = (self.export, 2 * EXTENT..3 * EXTENT);
-        let Some(_busy) = self.export.occupy(&extent) else { return };
-        let block =
-            |from_end: u64| extent.end - from_end * 4096..extent.end - (from_end - 1) * 4096;
-        let write = async |from_end| self.change(&block(from_end), world.model.tick()).await;
-        if rng.percent(50) {
-            self.change(&extent, ZEROES).await;
-        }
-        if rng.percent(70) {
-            write(1).await;
-        }
-        write(2).await;
-        if rng.percent(70) {
-            self.flush().await;
-        }
-        let spread = *rng.pick(&[MILLISECOND / 10, MILLISECOND, 10 * MILLISECOND]);
-        let pause = || world.executor.sleep(rng.below(spread));
-        let others = extent.start..block(1).start;
-        let permit = || pause().map(|()| self.has_thread().then(|| self.file.permit_flushes()));
-        join4(
-            pause().then(|()| write(1)),
-            pause().then(|()| self.change(&others, ZEROES)),
-            join_all((0..8).map(|_| permit())),
-            OptionFuture::from(rng.percent(30).then(|| pause().then(|()| self.flush()))),
-        )
-        .await;
-        let is_direct = self.file.cache.is_clean(world.clock(self.vm.host).now());
-        if is_direct || rng.percent(50) {
-            self.flush().await;
-        }
-        if is_direct || rng.percent(10) {
-            self.export.die_with_guest(self.vm).await;
-        }
-    }
-
-    /// The file shrinks under a write, whose daemon dies if it logs that write.
-    async fn write_beyond_end(&self) {
-        let (export, volume) = (self.export, &self.file.volume);
-        let (size, range) = (3 * EXTENT, 3 * EXTENT + (20 << 10)..3 * EXTENT + (24 << 10));
-        export.disturb("a cut", export.cut(volume, size)).await;
-        if let Some(_busy) = export.occupy(&range) {
-            export.die_after_append(self.change(&range, export.world.model.tick())).await;
-        }
-        export.disturb("a resize", export.cut_and_grow(volume)).await;
-    }
-
     async fn change(&self, range: &Range<u64>, value: u64) {
+        let Export { world, disk, .. } = self.export;
+        disk.contents.begin(self.vm.guest, range, value);
+        if self.submit(range, value).await {
+            disk.contents.acknowledge(range, world.model.tick());
+        }
+    }
+
+    /// Returns whether the change is acknowledged.
+    async fn submit(&self, range: &Range<u64>, value: u64) -> bool {
         let (Export { world, owner, disk, rng, .. }, guest) = (self.export, self.vm.guest);
         world.log(*owner, || format!("guest {guest} submits write {value} to {range:?}"));
-        disk.contents.begin(guest, range, value);
         let changing = async {
             match value {
                 ZEROES => {
@@ -169,9 +128,9 @@ impl<'a> Connection<'a> {
                 _ => self.write(range, bytes(value, range)).await,
             }
         };
-        if self.export.attempt("a guest's write", changing).await.is_some() {
+        let is_acknowledged = self.export.attempt("a guest's write", changing).await.is_some();
+        if is_acknowledged {
             world.log(*owner, || format!("guest {guest} has written {value} to {range:?}"));
-            disk.contents.acknowledge(range, world.model.tick());
             for other in disk.others(self.vm) {
                 match self.beside.contains(&other.client) {
                     true => other.has_second_writer.set(true),
@@ -185,6 +144,7 @@ impl<'a> Connection<'a> {
             self.vm.is_logged.set(self.log.owns_file());
             self.vm.is_listed.set(self.log.owns_file());
         }
+        is_acknowledged
     }
 
     async fn write(&self, range: &Range<u64>, mut data: Vec<u8>) -> Result<()> {
@@ -253,7 +213,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn read(&self, range: Range<u64>) {
+    async fn read(&self, range: Range<u64>) -> Option<Vec<u8>> {
         let direct = async {
             match self.permit(&range, false).await? {
                 Some(DirectPermit::Cached(permit)) => self.read_cached(permit).await,
@@ -261,7 +221,7 @@ impl<'a> Connection<'a> {
                 None => self.file.read_direct(&self.lun, range.clone()).await,
             }
         };
-        self.check_read(&range, direct).await;
+        self.check_read(&range, direct).await
     }
 
     /// Another reader of this host must see what the guest sees.
@@ -282,7 +242,7 @@ impl<'a> Connection<'a> {
         &self,
         range: &Range<u64>,
         direct: impl Future<Output = Result<Option<Vec<Vec<u8>>>>>,
-    ) {
+    ) -> Option<Vec<u8>> {
         let Export { world, owner, disk, .. } = self.export;
         let reading = async {
             match direct.await? {
@@ -291,10 +251,11 @@ impl<'a> Connection<'a> {
             }
         };
         let by = Read { guest: self.vm.guest, begun: world.model.tick() };
-        let Some(read) = self.export.attempt("a guest's read", reading).await else { return };
+        let read = self.export.attempt("a guest's read", reading).await?;
         if let Err(what) = disk.contents.check(by, range, &read) {
             world.findings.add(*owner, what);
         }
+        Some(read)
     }
 
     /// A thread may be slow to submit it, and its blocks must stay until then.
@@ -309,7 +270,8 @@ impl<'a> Connection<'a> {
         read
     }
 
-    async fn flush(&self) {
+    /// Returns whether it has succeeded.
+    async fn flush(&self) -> bool {
         let (Export { world, owner, disk, .. }, guest) = (self.export, self.vm.guest);
         let (tick, mut was_direct) = (world.model.tick(), false);
         let flushing = async {
@@ -325,13 +287,15 @@ impl<'a> Connection<'a> {
             self.vm.has_failed_flush.set(self.vm.has_failed_flush.get() || has_failed);
             flushed
         };
-        if self.export.attempt("a guest's flush", flushing).await.is_some() {
+        let has_succeeded = self.export.attempt("a guest's flush", flushing).await.is_some();
+        if has_succeeded {
             world.log(*owner, || format!("guest {guest} has flushed up to {tick}"));
             disk.contents.flushed(guest, tick);
             if was_direct {
                 self.export.maybe_die_after_flush(self.vm).await;
             }
         }
+        has_succeeded
     }
 
     /// The flush of a guest thread. `false`: the core must flush.
@@ -401,7 +365,10 @@ impl Export {
         let overlaps = |(by, it): &(Owner, Range<u64>)| {
             it.start < range.end && range.start < it.end && self.is_serving(Some(*by))
         };
-        if self.disk.busy.borrow().iter().any(overlaps) {
+        let is_foreign = |process: &Process| {
+            process.host != self.process.host || process.boot != self.process.boot
+        };
+        if self.disk.busy.borrow().iter().any(overlaps) || self.has_late_writer(is_foreign) {
             return None;
         }
         self.disk.busy.borrow_mut().push((self.owner, range.clone()));

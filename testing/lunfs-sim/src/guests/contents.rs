@@ -58,6 +58,10 @@ pub fn bytes(value: u64, range: &Range<u64>) -> Vec<u8> {
     range.clone().step_by(SECTOR).map(sector).collect::<Vec<_>>().concat()
 }
 
+fn value_of(sector: &[u8]) -> u64 {
+    u64::from_le_bytes(*sector.first_chunk().expect("a whole sector"))
+}
+
 impl Contents {
     pub fn new(is_shared: bool) -> Contents {
         let first = Version { value: ZEROES, guest: NO_GUEST, acknowledged: None };
@@ -74,7 +78,7 @@ impl Contents {
             .for_each(change);
     }
 
-    /// A guest submits a change. No other change in flight overlaps it.
+    /// A guest submits a change. If one in flight overlaps it, `keep_last` follows both.
     pub fn begin(&self, guest: u64, range: &Range<u64>, value: u64) {
         self.each(range, |versions| versions.push(Version { value, guest, acknowledged: None }));
     }
@@ -93,6 +97,21 @@ impl Contents {
     pub fn settle(&self, range: &Range<u64>, tick: u64) {
         self.acknowledge(range, tick);
         self.each(range, |versions| drop(versions.drain(..versions.len() - 1)));
+    }
+
+    /// The last `count` changes overlapped, and a flush has followed them. Any may have won.
+    pub fn keep_last(&self, range: &Range<u64>, count: usize) {
+        self.each(range, |versions| drop(versions.drain(..versions.len() - count)));
+    }
+
+    /// The guest has read which of them has won, and that must stay.
+    pub fn keep_read(&self, range: &Range<u64>, read: &[u8]) {
+        let mut values = read.chunks(SECTOR).map(value_of);
+        self.each(range, |versions| {
+            let value = values.next();
+            let winner = versions.iter().find(|version| Some(version.value) == value);
+            *versions = winner.map_or(versions.clone(), |winner| vec![*winner]);
+        });
     }
 
     /// A flush that the guest submitted at `tick` has succeeded.
@@ -118,7 +137,7 @@ impl Contents {
                 // The versions that the read may have found are forgotten.
                 continue;
             }
-            let value = u64::from_le_bytes(*found.first_chunk().expect("a whole sector"));
+            let value = value_of(found);
             let allowed = &versions[last_acknowledged(versions, guest, u64::MAX)..];
             let is_allowed =
                 allowed.iter().any(|it| it.value == value && (self.is_shared || it.guest <= guest));

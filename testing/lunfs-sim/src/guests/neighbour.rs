@@ -117,9 +117,9 @@ impl Export {
         value: u64,
         change: impl Future<Output = Result<bool>>,
     ) -> Result<()> {
-        let (Some(_busy), contents) = (self.occupy(&range), &self.disk.contents) else {
-            return Ok(());
-        };
+        let contents = &self.disk.contents;
+        let busy = self.occupy(&range).filter(|_| !self.has_late_writer(|_| true));
+        let Some(_busy) = busy else { return Ok(()) };
         contents.begin(NO_GUEST, &range, value);
         let changed = change.await;
         self.confirm_alive().await;

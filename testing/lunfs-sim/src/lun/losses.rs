@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::faults::Request;
 use super::medium::Medium;
 use super::plan::{RequestStep, Verdict};
 use super::reads::Reads;
@@ -54,6 +55,13 @@ impl SharedLun {
         let (inner, is_array) = (self.inner.borrow(), self.is_array());
         let mut writes = inner.ops.values().filter(|op| op.owner == owner && op.may_change());
         writes.all(|op| is_array && op.reply.is_none())
+    }
+
+    /// The processes that have a plain write in flight.
+    pub fn writers(&self) -> Vec<Owner> {
+        let inner = self.inner.borrow();
+        let writes = inner.ops.values().filter(|op| op.command.request == Request::Write);
+        writes.map(|op| op.owner).collect()
     }
 
     /// Simulates a power loss: writes in flight are torn, and any version of each unflushed block

@@ -135,6 +135,8 @@ impl Totals {
             ("guests refused", stats.guests_refused),
             ("guests kept out by the writer lock", stats.guests_kept_out),
             ("writes to anchored disks", stats.anchored_writes),
+            ("deaths in such writes", stats.deaths_in_anchored_writes),
+            ("overlapping writes that were flushed", stats.overlaps_flushed),
             ("anchors removed", stats.anchors_removed),
             ("guests resumed on a file export", stats.file_guests_resumed),
             ("guests migrated on a file export", stats.file_guests_migrated),
