@@ -24,6 +24,7 @@ const CRATES: [(&str, Layers); 10] = [
 
 const CORE: Layers = &[
     &["env", "error", "token", "types", "counters", "waits", "interrupt", "lifecycle", "overlay"],
+    &["sync"],
     &["budget", "units"],
     &["placement", "log_buffer"],
     &["map_cache"],

@@ -41,6 +41,7 @@ mod resignature;
 mod store;
 mod superblocks;
 mod survey;
+mod sync;
 mod tasks;
 pub mod token;
 mod traces;

@@ -20,7 +20,7 @@ mod segments;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use tokio::sync::Notify;
@@ -29,6 +29,7 @@ pub use self::flush::Flush;
 use self::flush::Overtakers;
 use self::layout::{Descriptor, EntryKind, LogLayout};
 use self::segments::{Segments, Slot};
+use crate::sync::{Mutex, MutexGuard};
 
 /// Granularity of the index of logged ranges.
 const CHUNK: u64 = 256 << 10;
@@ -142,7 +143,10 @@ impl LogBuffer {
     /// Starts to use a file that has no entries.
     pub(crate) fn attach(&self, file: Arc<dyn LogFile>, layout: LogLayout, seal: u64) {
         let mut state = self.lock();
-        (state.segments, state.seal) = (Some(Segments::new(file, layout)), seal);
+        assert!(state.segments.is_none(), "a log has one file");
+        assert_eq!(state.durable, state.next, "R23: no entry lies in an earlier file");
+        state.segments = Some(Segments::new(file, layout));
+        state.seal = seal;
     }
 
     pub(crate) fn detach(&self) {
@@ -151,7 +155,9 @@ impl LogBuffer {
     }
 
     pub(crate) fn arm(&self) {
-        self.lock().is_armed = true;
+        let mut state = self.lock();
+        assert!(state.segments.is_some(), "only the owner of a log adds entries");
+        state.is_armed = true;
     }
 
     pub(crate) fn is_armed(&self) -> bool {
@@ -247,7 +253,7 @@ impl Space {
 
     /// Keeps only its first bytes.
     pub fn truncate(&mut self, len: u64) {
-        assert!(len <= self.slot.len && !self.has_entry);
+        assert!(len <= self.slot.len && !self.has_entry, "an entry keeps all its data");
         if let Some(segments) = self.buffer.lock().segments_of(&self.file) {
             segments.shorten(&self.slot, len);
         }
@@ -255,13 +261,15 @@ impl Space {
     }
 
     pub(crate) fn fill(&mut self, bytes: &[u8]) {
-        assert_eq!(bytes.len() as u64, self.slot.len);
+        assert!(!self.has_entry, "the data of an entry never changes");
+        assert_eq!(bytes.len() as u64, self.slot.len, "no byte of an earlier entry stays");
         self.file.fill(self.slot.data_at, bytes);
     }
 
     /// Begins the entry of a change that is about to start. `None`: the log has been disarmed.
     pub(crate) fn begin(&mut self, kind: EntryKind, at: u64, len: u64) -> Option<Entry> {
-        assert!(!self.has_entry && self.slot.len == kind.data_len(len));
+        assert!(!self.has_entry, "a space has one entry");
+        assert_eq!(self.slot.len, kind.data_len(len), "the space has the data of the change");
         let mut state = self.buffer.lock();
         let (sequence, is_armed) = (state.next, state.is_armed);
         state.segments_of(&self.file).filter(|_| is_armed)?.note_entry(&self.slot, sequence);
@@ -304,7 +312,8 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.buffer.lock().in_flight.remove(&self.sequence);
+        let was_in_flight = self.buffer.lock().in_flight.remove(&self.sequence);
+        assert!(was_in_flight, "each change ends once");
         self.buffer.ended.notify_waiters();
     }
 }

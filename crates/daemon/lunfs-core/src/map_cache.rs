@@ -40,7 +40,7 @@ mod write;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -57,6 +57,7 @@ use crate::budget::{Budget, Cache};
 use crate::env::Instant;
 use crate::log_buffer::LogBuffer;
 use crate::placement::{Layout, Streams};
+use crate::sync::{Mutex, MutexGuard};
 use crate::units::{REGION, extent_ranges};
 
 /// After this time without a write, a write-back ends the writes from a cache.
@@ -159,6 +160,16 @@ struct State {
 }
 
 impl State {
+    /// Makes recalls wait for a request (R19).
+    fn list(&mut self, access: &FileIo, segments: &[Segment]) {
+        let FileIo { range, is_write } = access;
+        let len: u64 = segments.iter().map(|segment| segment.len).sum();
+        assert_eq!(len, range.end - range.start, "the segments are those of the request");
+        let has_hole = segments.iter().any(|segment| segment.at.is_none());
+        assert!(!(*is_write && has_hole), "R10: each block of a write is allocated");
+        self.in_flight.push(access.clone());
+    }
+
     fn suspend(&mut self) {
         self.reads_until = Instant(0);
         self.close_writes();
@@ -273,7 +284,7 @@ impl MapCache {
         until: Instant,
     ) -> CachedIo {
         let access = FileIo { range, is_write: false };
-        state.in_flight.push(access.clone());
+        state.list(&access, &segments);
         CachedIo { segments, until, access, logged: None, cache: Arc::clone(self) }
     }
 
@@ -340,7 +351,9 @@ impl MapCache {
     /// their changes (R45).
     pub(crate) fn insert(&self, budget: &Budget, extents: Vec<KnownExtent>) {
         let (state, Some(first)) = (self.lock(), extents.first()) else { return };
-        self.regions.put(budget, first.index / REGION, |old| {
+        let number = first.index / REGION;
+        assert!(extents.iter().all(|extent| extent.index / REGION == number), "one region");
+        self.regions.put(budget, number, |old| {
             let mut region = old.unwrap_or_default();
             let current =
                 extents.into_iter().filter(|extent| !state.changes.contains_key(&extent.index));
@@ -355,6 +368,8 @@ impl MapCache {
         (state.reads_until, state.unit, state.size) = (until, unit, size);
         state.clean_until = state.clean_until.map(|_| until);
         if let Some(WriteOpening { now, terms, loan }) = writes {
+            let has_log = terms.may_log && terms.log.is_some();
+            assert!(loan.is_none() || has_log, "R23: each first write can get an entry");
             (state.writes_until, state.last_write, state.terms) = (until, now, terms);
             state.layout = loan.map(|(layout, _)| layout);
             state.room = loan.map_or(0, |(_, room)| room);
@@ -379,7 +394,10 @@ impl MapCache {
     /// (R24). A write that gets one later takes the mark away when it completes.
     pub(crate) fn set_clean(&self, until: Instant, log: &LogBuffer) {
         let mut state = self.lock();
-        state.clean_until = log.unflushed().is_empty().then_some(until);
+        let is_clean = log.unflushed().is_empty();
+        let has_first_write = state.changes.values().any(|change| change.written != 0);
+        assert!(!(is_clean && has_first_write), "R45: an entry outlasts its queued change");
+        state.clean_until = is_clean.then_some(until);
     }
 
     pub(crate) fn changed_extents(&self) -> Vec<u64> {

@@ -81,6 +81,8 @@ impl Segments {
         segment.used += size;
         segment.holders += 1;
         segment.is_recent = true;
+        assert!(segment.descriptors <= layout.descriptors(), "no descriptor lies in data");
+        assert!(layout.table_len() + segment.used <= segment.allocated, "a space has memory");
         Ok(Some(slot))
     }
 
@@ -113,7 +115,10 @@ impl Segments {
     }
 
     pub fn note_entry(&mut self, slot: &Slot, sequence: u64) {
-        self.all[slot.segment].last = sequence;
+        let segment = &mut self.all[slot.segment];
+        assert!(segment.holders > 0, "R46: a space keeps its segment from being reused");
+        assert!(sequence > segment.last, "entries are numbered in the order of their start");
+        segment.last = sequence;
     }
 
     /// Takes back the end of a slot's memory, if no later slot follows it.
@@ -125,6 +130,7 @@ impl Segments {
     }
 
     pub fn release(&mut self, slot: &Slot, has_entry: bool) {
+        assert!(self.all[slot.segment].holders > 0, "each space is released once");
         if !has_entry && self.is_last(slot) {
             self.shorten(slot, 0);
             self.all[slot.segment].descriptors -= 1;

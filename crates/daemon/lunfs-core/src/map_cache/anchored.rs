@@ -93,7 +93,7 @@ impl MapCache {
         let Some(segments) = segments.filter(|all| are_aligned(all, state.unit)) else {
             return Route::Core;
         };
-        state.in_flight.push(access.clone());
+        state.list(&access, &segments);
         Route::Cached(CachedIo { segments, until, access, logged: None, cache: Arc::clone(self) })
     }
 }

@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard};
 
 use lunfs_format::BlockNo;
+
+use crate::sync::{Mutex, MutexGuard};
 
 /// Stocks of runs of at least 1, 2, 4 ... 64 blocks, and the last one of whole, aligned extents.
 const STOCKS: usize = 8;
@@ -75,12 +76,14 @@ impl Pool {
 
     /// Takes up to 64 adjacent blocks, all of one run that was added.
     pub(super) fn take(&self, len: u64) -> Option<BlockNo> {
+        assert!((1..=64).contains(&len), "a run lies within an extent");
         let number = if len == 64 { EXTENTS } else { len.next_power_of_two().ilog2() as usize };
         let mut stocks = self.lock();
         let stock = &mut stocks[number];
         stock.is_recent = true;
         stock.is_low |= stock.blocks < len + stock.target / 2;
         let run = stock.runs.front_mut()?;
+        assert!(len <= run.end - run.start, "R12: a write gets only lent blocks");
         let (start, rest) = (run.start, run.start + len..run.end);
         *run = rest.clone();
         stock.blocks -= len;
@@ -115,7 +118,7 @@ impl Pool {
     }
 
     pub fn add(&self, shortfall: Shortfall, run: Blocks) {
-        assert!(run.end - run.start >= shortfall.run_len());
+        assert!(run.end - run.start >= shortfall.run_len(), "each run serves a write of its stock");
         self.lock()[shortfall.stock].add(run);
     }
 

@@ -107,6 +107,8 @@ impl Region {
     }
 
     pub fn insert(&mut self, KnownExtent { index, top, backing, is_committed }: KnownExtent) {
+        let visible = backing.iter().fold(0, |mask, run| mask | run.mask());
+        assert_eq!(visible & top.mask, 0, "the top hides the backing blocks that it has written");
         let mut runs =
             Vec::from_iter(backing.into_iter().map(|run| Run::of(index, Role::Backing, run)));
         runs.extend(top.parts(top.mask).map(|run| Run::of(index, Role::Valid, run)));
@@ -150,6 +152,10 @@ impl Region {
         self.knows(index).then_some(OwnBlocks { valid, allocated, is_committed })
     }
 
+    fn allocated(&self, index: u64) -> u64 {
+        self.own_blocks(index).expect("only a cached extent changes").allocated
+    }
+
     /// The entry of the top, without the blocks that only hide the backing chain.
     pub fn top(&self, index: u64) -> MapEntry {
         let mut entry = MapEntry::default();
@@ -162,6 +168,7 @@ impl Region {
 
     /// Adds blocks that have no data yet.
     pub fn add_space(&mut self, index: u64, run: MapRun) {
+        assert_eq!(self.allocated(index) & run.mask(), 0, "R12: no block gets space twice");
         let positions = self.positions(index);
         let before = self.runs[positions.clone()]
             .partition_point(|known| u64::from(known.first) < run.first);
@@ -170,6 +177,7 @@ impl Region {
 
     /// Makes allocated blocks visible.
     pub fn set_valid(&mut self, index: u64, mask: u64) {
+        assert_eq!(mask & !self.allocated(index), 0, "R10: a written block has space");
         let old = self.runs_of(index);
         let mut runs = Vec::with_capacity(old.len() + 2);
         for run in old {

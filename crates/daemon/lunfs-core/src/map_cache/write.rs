@@ -85,13 +85,9 @@ impl MapCache {
         if !are_aligned(&segments, state.unit) {
             return Route::Core;
         }
-        assert!(
-            segments.iter().all(|segment| segment.at.is_some()),
-            "each block of a write is allocated"
-        );
         (state.last_write, state.is_logging) = (now, logged.is_some());
         let (access, until) = (FileIo { range, is_write: true }, state.writes_until);
-        state.in_flight.push(access.clone());
+        state.list(&access, &segments);
         Route::Cached(CachedIo { segments, until, access, logged, cache: Arc::clone(self) })
     }
 
@@ -215,6 +211,7 @@ impl CachedIo {
         else {
             return false;
         };
+        assert!(logged.entry.is_none(), "a write has one entry");
         logged.entry = space.begin(EntryKind::Write, start, end - start);
         logged.entry.is_some()
     }
@@ -231,7 +228,9 @@ impl CachedIo {
     #[must_use]
     pub(crate) fn complete(mut self) -> bool {
         let Some(LoggedWrite { entry, is_first, .. }) = self.logged.take() else { return true };
-        let (Range { start, end }, cache) = (self.access.range.clone(), &self.cache);
+        let entry = entry.expect("R23: a logged write has its entry");
+        let Range { start, end } = self.access.range;
+        let cache = &self.cache;
         let mut state = cache.lock();
         state.clean_until = None;
         for part in extent_ranges(start, end - start).filter(|_| is_first) {
@@ -242,6 +241,6 @@ impl CachedIo {
         drop(state);
         // R24: after the change is queued. A flush that covers the entry must commit that change,
         // or a crash would leave neither.
-        entry.expect("R23: a logged write has its entry").publish()
+        entry.publish()
     }
 }
