@@ -10,7 +10,7 @@ use crate::{root, shell, tools};
 
 /// The packages that only test. Their own tests count as slow, so that the README's command need
 /// not build them.
-const TOOLS: [&str; 9] = [
+const TOOLS: [&str; 10] = [
     "lunfs-array",
     "lunfs-fuzz",
     "lunfs-harness",
@@ -19,6 +19,7 @@ const TOOLS: [&str; 9] = [
     "lunfs-needs",
     "lunfs-sim",
     "lunfs-testkit",
+    "lunfs-threads",
     "xtask",
 ];
 /// CI only lints them: their tests are samples of the searches that the soak runs.
