@@ -22,6 +22,8 @@ pub struct MemoryMachine {
     pub processes: RefCell<BTreeSet<u64>>,
     /// The flushes of the LUN that have failed.
     pub failed_flushes: Cell<u64>,
+    /// Listing or opening logs fails after this many further successes, until it is reset.
+    pub opens_left: Cell<Option<u32>>,
 }
 
 #[derive(Default)]
@@ -54,9 +56,9 @@ impl Daemon for () {}
 impl MemoryMachine {
     /// A machine without logs or processes. Each segment of a log has `data_len` bytes of data.
     pub fn new(boot: [u8; 16], data_len: u64) -> Rc<MemoryMachine> {
-        let (logs, processes, failed_flushes) = Default::default();
+        let (logs, processes, failed_flushes, opens_left) = Default::default();
         let layout = LogLayout { segments: SEGMENTS, data_len };
-        Rc::new(MemoryMachine { boot, layout, logs, processes, failed_flushes })
+        Rc::new(MemoryMachine { boot, layout, logs, processes, failed_flushes, opens_left })
     }
 
     /// The machine as a daemon sees it.
@@ -76,6 +78,14 @@ impl MemoryMachine {
     /// Removes a log behind the back of the daemons.
     pub fn remove(&self, path: &Path) {
         self.logs.borrow_mut().remove(path);
+    }
+
+    fn count_open(&self) -> io::Result<()> {
+        match self.opens_left.get() {
+            Some(0) => return Err(io::Error::other("too many open files")),
+            left => self.opens_left.set(left.map(|left| left - 1)),
+        }
+        Ok(())
     }
 }
 
@@ -106,11 +116,13 @@ impl Machine for View {
         self.machine.layout
     }
 
-    fn logs(&self) -> Vec<PathBuf> {
-        self.machine.logs.borrow().keys().cloned().collect()
+    fn logs(&self) -> io::Result<Vec<PathBuf>> {
+        self.machine.count_open()?;
+        Ok(self.machine.logs.borrow().keys().cloned().collect())
     }
 
     fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>> {
+        self.machine.count_open()?;
         if how == Open::Created && self.daemon.reaches_next_change() {
             self.machine.logs.borrow_mut().entry(path.to_owned()).or_default();
         }

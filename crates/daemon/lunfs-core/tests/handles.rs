@@ -194,7 +194,7 @@ fn a_move_commits_under_a_writer_only_while_that_is_parked() {
         handles.park(77).await.unwrap();
         assert_eq!((commit().await, handles.unpark().await), (Ok(()), Ok(false)));
         handles.leave().await.unwrap();
-        assert_eq!((store.counts(), handles.file.has_served(SOURCE)), ([1, 1, 1], false));
+        assert_eq!((store.counts(), handles.file.has_served(SOURCE)), ([1, 1, 1], Ok(false)));
         disks.set_role(disk, None, None).await.unwrap();
         assert_eq!(handles.unpark().await, Ok(false), "another daemon may have its connection");
     });

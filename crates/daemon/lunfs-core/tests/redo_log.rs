@@ -78,7 +78,7 @@ impl LogDir {
     }
 
     fn has(&self, name: &str) -> bool {
-        self.machine.logs().contains(&name.into())
+        self.machine.logs().expect("readable").contains(&name.into())
     }
 
     /// Takes the log over and arms it, as the first change of a client does.
@@ -107,7 +107,7 @@ fn flush(log: &RedoLog) {
 
 /// The offsets of the changes that the next daemon would replay for this client.
 fn replayed_offsets(dir: &LogDir, client: Client) -> Vec<u64> {
-    let dead = dir.daemon().lock_dead_log(Some(client));
+    let dead = dir.daemon().lock_dead_log(Some(client)).expect("readable");
     dead.iter().flat_map(|dead| &dead.changes).map(|change| change.range().0).collect()
 }
 
@@ -138,11 +138,15 @@ fn unflushed_changes_are_replayed_only_for_their_client() {
     drop(first);
 
     let second = dir.daemon();
-    assert!(second.lock_dead_log(None).is_none() && second.lock_dead_log(Some(OTHER)).is_none());
-    let dead = second.lock_dead_log(Some(GUEST)).expect("the client has a log");
+    assert!(
+        second.lock_dead_log(None).unwrap().is_none()
+            && second.lock_dead_log(Some(OTHER)).unwrap().is_none()
+    );
+    let dead = second.lock_dead_log(Some(GUEST)).unwrap().expect("the client has a log");
     assert_eq!(dead.changes, [change(0, b"begun"), change(8192, b"accepted"), zeroed]);
     drop(dead);
-    let dead = second.lock_dead_log(Some(GUEST)).expect("an unfinished replay keeps the log");
+    let dead =
+        second.lock_dead_log(Some(GUEST)).unwrap().expect("an unfinished replay keeps the log");
     second.join(Some(GUEST), Some(dead), INCARNATION);
     drop(second);
     assert!(replayed_offsets(&dir, GUEST).is_empty(), "a replay would undo later writes");
@@ -157,9 +161,9 @@ fn write_by_another_client_discards_the_dead_log() {
     let second = dir.daemon();
     second.join(Some(OTHER), None, INCARNATION);
     dir.write(&second, 0, b"newer");
-    assert!(second.lock_dead_log(Some(GUEST)).is_none());
+    assert!(second.lock_dead_log(Some(GUEST)).unwrap().is_none());
     drop(second);
-    let dead = dir.daemon().lock_dead_log(Some(OTHER)).expect("the client has a log");
+    let dead = dir.daemon().lock_dead_log(Some(OTHER)).unwrap().expect("the client has a log");
     assert_eq!(dead.changes[0], change(0, b"newer"));
 }
 
@@ -266,7 +270,10 @@ fn the_log_of_an_older_daemon_is_replayed() {
     file.write(4096, entries.concat().split_last().unwrap().1).unwrap();
     file.write(8, &2u64.to_le_bytes()).unwrap();
     drop(file);
-    assert_eq!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().changes, [change(300, b"data")]);
+    assert_eq!(
+        dir.daemon().lock_dead_log(Some(GUEST)).unwrap().unwrap().changes,
+        [change(300, b"data")]
+    );
 }
 
 /// A write had failed on a full volume. The next daemon kept replaying it, so the VM could neither
@@ -308,11 +315,11 @@ fn flush_failure_outlives_its_daemon() {
     drop(log);
     for _ in 0..2 {
         let next = dir.daemon();
-        let dead = next.lock_dead_log(Some(GUEST)).expect("the failure is unreported");
+        let dead = next.lock_dead_log(Some(GUEST)).unwrap().expect("the failure is unreported");
         next.join(Some(GUEST), Some(dead), INCARNATION);
     }
     let last = dir.daemon();
-    let dead = last.lock_dead_log(Some(GUEST)).expect("the failure is unreported");
+    let dead = last.lock_dead_log(Some(GUEST)).unwrap().expect("the failure is unreported");
     last.join(Some(GUEST), Some(dead), INCARNATION);
     let arrivals = [0, 0, 5].map(|seconds| START + Duration::from_secs(seconds));
     assert_eq!(
@@ -321,7 +328,12 @@ fn flush_failure_outlives_its_daemon() {
     );
     drop(last);
     assert!(
-        !dir.daemon().lock_dead_log(Some(GUEST)).expect("the log exists").header.has_lost_writes
+        !dir.daemon()
+            .lock_dead_log(Some(GUEST))
+            .unwrap()
+            .expect("the log exists")
+            .header
+            .has_lost_writes
     );
 }
 
@@ -348,14 +360,19 @@ fn reconnect_after_another_writer_is_refused() {
     dir.daemon().join(late, None, INCARNATION);
     let second = dir.daemon();
     second.join(Some(OTHER), None, INCARNATION);
-    assert!(!second.is_refused(late), "nothing was written");
+    assert!(!second.is_refused(late).unwrap(), "nothing was written");
     dir.write(&second, 0, b"newer");
-    assert!(second.is_refused(late) && second.lock_dead_log(late).is_none());
+    assert!(second.is_refused(late).unwrap() && second.lock_dead_log(late).unwrap().is_none());
     drop(second);
     let third = dir.daemon();
-    assert!(third.is_refused(late), "this daemon knows it, too");
+    assert!(third.is_refused(late).unwrap(), "this daemon knows it, too");
     assert_eq!(
-        third.lock_dead_log(Some(OTHER)).expect("the client has a log").header.incarnations,
+        third
+            .lock_dead_log(Some(OTHER))
+            .unwrap()
+            .expect("the client has a log")
+            .header
+            .incarnations,
         [INCARNATION]
     );
 }
@@ -378,13 +395,13 @@ fn reconnect_after_a_write_through_another_mount_is_refused() {
         second.join(Some(OTHER), None, INCARNATION);
         assert!(dir.begin(&second, &change(0, b"durable")).is_err());
         drop(first);
-        assert!(second.dead_log_lists(vm) && !second.is_refused(vm));
+        assert!(second.dead_log_lists(vm).unwrap() && !second.is_refused(vm).unwrap());
         write_newer(&dir, &second);
         let third = dir.daemon();
-        assert!(third.is_refused(vm) && third.lock_dead_log(vm).is_none());
+        assert!(third.is_refused(vm).unwrap() && third.lock_dead_log(vm).unwrap().is_none());
         second.close();
         drop(second);
-        assert!(third.is_refused(vm), "the refusal outlives the daemon");
+        assert!(third.is_refused(vm).unwrap(), "the refusal outlives the daemon");
     }
 }
 
@@ -397,12 +414,12 @@ fn log_is_locked_during_replay() {
     dir.write(&first, 0, b"accepted");
     drop(first);
     let [second, other] = [dir.daemon(), dir.daemon()];
-    let dead = second.lock_dead_log(vm).expect("the client has a log");
+    let dead = second.lock_dead_log(vm).unwrap().expect("the client has a log");
     other.join(Some(OTHER), None, INCARNATION);
     assert!(dir.begin(&other, &change(0, b"durable")).is_err());
-    assert!(other.lock_dead_log(vm).is_none());
+    assert!(other.lock_dead_log(vm).unwrap().is_none());
     second.join(vm, Some(dead), INCARNATION);
-    assert!(!second.is_refused(vm));
+    assert!(!second.is_refused(vm).unwrap());
 }
 
 /// A VM may find another file at its socket when it reconnects.
@@ -411,13 +428,13 @@ fn client_is_bound_to_its_file_until_it_disconnects() {
     let dir = LogDir::new();
     drop(dir.serving());
     let [own, other] = ["f", "g"].map(Path::new);
-    let waits = |log: Option<&Path>, client| had_another_file(&dir.machine, log, client);
+    let waits = |log: Option<&Path>, client| had_another_file(&dir.machine, log, client).unwrap();
     assert!(waits(Some(other), GUEST) && waits(None, GUEST));
     assert!(!waits(Some(own), GUEST), "it waits for this file");
     assert!(!waits(Some(other), OTHER));
     assert!(!waits(Some(other), Client { socket: 2, ..GUEST }), "a second disk");
     let next = dir.daemon();
-    let dead = next.lock_dead_log(Some(GUEST)).expect("the client has a log");
+    let dead = next.lock_dead_log(Some(GUEST)).unwrap().expect("the client has a log");
     next.join(Some(GUEST), Some(dead), INCARNATION);
     next.leave(Some(GUEST));
     assert!(!waits(Some(other), GUEST));
@@ -435,7 +452,7 @@ fn a_death_at_any_step_leaves_whole_entries_that_are_not_durable() {
         flush(&log);
         assert!(log.begin(&new).unwrap().unwrap().publish(), "in the memory of the old one");
         drop(log);
-        seen.push(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().changes);
+        seen.push(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().unwrap().changes);
     }
     seen.dedup();
     assert_eq!(seen, [vec![old], vec![], vec![new]]);
@@ -491,7 +508,7 @@ fn clean_shutdown_leaves_no_log() {
     dir.write(&log, 0, b"for the next client");
     log.forget();
     drop(log);
-    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
+    assert!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().is_none());
 }
 
 /// The requests of an export that was ended by force may outlast the unmount.
@@ -503,7 +520,7 @@ fn a_change_that_outlasts_its_log_does_not_count_as_logged() {
     log.forget();
     assert!(!entry.publish());
     drop(log);
-    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none());
+    assert!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().is_none());
 }
 
 #[test]
@@ -513,10 +530,10 @@ fn sweep_keeps_only_logs_with_a_live_client_or_daemon() {
     log.join(Some(GUEST), None, INCARNATION);
     dir.write(&log, 0, b"accepted");
     log.join(Some(LIVING), None, INCARNATION);
-    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_none(), "its daemon lives");
+    assert!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().is_none(), "its daemon lives");
     drop(log);
     sweep(&dir.machine);
-    assert!(dir.daemon().lock_dead_log(Some(GUEST)).is_some());
+    assert!(dir.daemon().lock_dead_log(Some(GUEST)).unwrap().is_some());
     let other = dir.daemon_of("g");
     other.join(Some(OTHER), None, INCARNATION);
     dir.write(&other, 0, b"accepted");

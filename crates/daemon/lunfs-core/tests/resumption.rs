@@ -15,6 +15,8 @@ use crate::support::disks::{EXTENT, bytes, disk, put, resize};
 use crate::support::exports::{Export, LOG, machine};
 use crate::support::{self, Fault, MemoryLun, mount, served, sleep, then_unmount};
 
+mod unreadable;
+
 const BLOCK: usize = 4096;
 const SIZE: u64 = 8 * EXTENT;
 /// The process of the guest, and the byte that it writes. Others use 2.
@@ -73,14 +75,8 @@ fn with_site(subject: Subject, scenario: impl AsyncFnOnce(&Site)) {
             if subject == SharedDisk {
                 other.disks.set_shared(id, true).await.expect("set_shared");
             }
-            scenario(&Site {
-                env: env.clone(),
-                lun,
-                id,
-                machine: machine(1),
-                other: other.clone(),
-            })
-            .await;
+            let other = other.clone();
+            scenario(&Site { env: env.clone(), lun, id, machine: machine(1), other }).await;
         };
         then_unmount(&other, Box::pin(work)).await;
     });

@@ -69,6 +69,20 @@ pub fn fail_flushes() {
     fail_syscall(libc::SYS_fdatasync, libc::EIO);
 }
 
+/// Runs `work` on a thread in which `call` fails with `error`.
+pub fn with_failing<T: Send>(call: libc::c_long, error: i32, work: impl FnOnce() -> T + Send) -> T {
+    let failing = || {
+        fail_syscall(call, error);
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(failing).join().expect("the work does not panic"))
+}
+
+/// Runs `work` on a thread that can open no file.
+pub fn without_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    with_failing(libc::SYS_openat, libc::EMFILE, work)
+}
+
 /// Makes a system call fail with `error` in this thread and its future children.
 pub fn fail_syscall(call: libc::c_long, error: i32) {
     let step = |code: u32, jf: u8, k: u32| libc::sock_filter {

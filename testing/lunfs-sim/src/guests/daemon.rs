@@ -100,7 +100,8 @@ pub async fn export(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: u
     let export = Export { world, owner, disk, rng, options, process, faults, location };
     export.precede_export(&volume).await;
     sweep(&export.location.machine);
-    if let Some(vm) = WaitingVm::at(export.location.clone(), export.disk.id) {
+    let waiting = WaitingVm::at(export.location.clone(), export.disk.id);
+    if let Some(vm) = waiting.expect("it is in memory") {
         vm.refuse_if_restored(&volume).await;
     }
     let log = Rc::new(RedoLog::new(export.location.clone()));

@@ -32,11 +32,11 @@ impl BlockFile {
             }
             let _admission = log.admission.lock().await;
             for _ in 0..DEATHS_MAX {
-                if log.is_refused(client) {
+                if log.is_refused(client)? {
                     return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
                 }
-                let dead = log.lock_dead_log(client);
-                if dead.is_some() || WaitingVm::at(log.location.clone(), self.id).is_some() {
+                let dead = log.lock_dead_log(client)?;
+                if dead.is_some() || WaitingVm::at(log.location.clone(), self.id)?.is_some() {
                     list_older_log(&self.volume, self.id, &log.location).await?;
                 }
                 let dead = match dead {
@@ -49,7 +49,7 @@ impl BlockFile {
                 self.flush().await?;
                 // Another mount on this machine may have held the log during `lock_dead_log` and
                 // died since.
-                if dead.is_none() && log.dead_log_lists(client) {
+                if dead.is_none() && log.dead_log_lists(client)? {
                     continue;
                 }
                 log.join(client, dead, self.volume.me());
@@ -76,7 +76,9 @@ impl BlockFile {
     /// succeed.
     pub(super) fn ensure_same_file(&self, client: Option<Client>) -> Result<()> {
         let log = self.redo_log().map(|log| log.location.path.as_path());
-        if client.is_some_and(|client| had_another_file(&self.machine, log, client)) {
+        if let Some(client) = client
+            && had_another_file(&self.machine, log, client)?
+        {
             let why = "when its daemon died, it had another file or write access at this socket: \
                        restore that export, or stop the VM and start it again";
             return Err(Error::new(Kind::Invalid, why));
@@ -114,7 +116,7 @@ impl BlockFile {
         let (volume, mut listings) = (&self.volume, self.listings_of(client).await?);
         listings.retain(|listing| listing.host == volume.me());
         let has_client = |it: &Header| log.owns_file() && it.clients.iter().any(|it| it.is(client));
-        let header = log.location.header().filter(has_client);
+        let header = log.location.header()?.filter(has_client);
         let facts = self.resumption(&listings, header.as_ref(), &[volume.me()]).await?;
         let _guard = volume.locks.acquire(self.id).await?;
         let is_written = facts.is_last_user.is_none()
@@ -173,11 +175,12 @@ impl BlockFile {
     async fn acquire_without_log(&self, log: &RedoLog, client: Option<Client>) -> Result<()> {
         let is_in = |all: Vec<Client>| all.iter().any(|it| it.is(client));
         // The log first, since another mount removes a client from its listing first.
-        let (is_ours, was_logged) = (is_in(log.clients_without(None)), is_in(log.clients()));
+        let is_ours = is_in(log.clients_without(None));
+        let was_logged = is_in(log.clients()?);
         let mut listings = Vec::new();
         for listing in self.listings_of(client).await? {
             let is_former = match listing.has_log {
-                true => !was_logged && !is_in(log.clients()),
+                true => !was_logged && !is_in(log.clients()?),
                 false => !self.volume.members.confirm_incarnation(listing.host).await?,
             };
             listings.extend(

@@ -43,7 +43,7 @@ pub enum Open {
 pub trait Machine {
     /// Random, new at each boot, and unknown to guests.
     fn boot_id(&self) -> io::Result<[u8; 16]>;
-    /// Whether the process still runs.
+    /// Whether the process may still run. `false` discards its unflushed writes.
     fn is_alive(&self, client: &Client) -> bool;
     /// The name of a process, for messages.
     fn process_name(&self, pid: u64) -> Option<String>;
@@ -52,7 +52,7 @@ pub trait Machine {
     /// The sizes in a log.
     fn log_layout(&self) -> LogLayout;
     /// The logs of all daemons, dead or alive.
-    fn logs(&self) -> Vec<PathBuf>;
+    fn logs(&self) -> io::Result<Vec<PathBuf>>;
     /// `None`: the log is missing, or another daemon has its lock.
     fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>>;
     /// Removes a log, if it exists.

@@ -146,7 +146,7 @@ fn new_listing(host: Holder, log: &LogLocation, clients: &[Client]) -> Result<Li
 
 /// Gives the log of a daemon before 0.5.0 a listing, which sees the changes from now on.
 pub async fn list_older_log(volume: &Volume, file: FileId, log: &LogLocation) -> Result<()> {
-    let Some(header) = log.header().filter(|it| !it.has_listing) else { return Ok(()) };
+    let Some(header) = log.header()?.filter(|it| !it.has_listing) else { return Ok(()) };
     let Some(host) = header.served_by() else { return Ok(()) };
     let mut listing = new_listing(host, log, &header.clients)?;
     let mtime = nanoseconds(volume.files.getattr(file).await?.mtime);

@@ -67,8 +67,10 @@ impl BlockFile {
             return Ok(false);
         };
         self.ensure_same_file(client)?;
-        let is_logged = || log.clients().iter().any(|it| it.is(client));
-        if !self.listings_of(client).await?.is_empty() || is_logged() || log.is_refused(client) {
+        if !self.listings_of(client).await?.is_empty()
+            || log.clients()?.iter().any(|it| it.is(client))
+            || log.is_refused(client)?
+        {
             return Ok(false);
         }
         // Such a source would not say that it has stopped.

@@ -102,7 +102,9 @@ impl BlockFile {
             return;
         }
         let is_awaited = |it: &Client| client.is_some_and(|ours| ours.socket == it.socket);
-        if !self.logged_clients().iter().any(|it| is_awaited(it) && self.machine.is_alive(it)) {
+        let waits = |it: &Client| is_awaited(it) && self.machine.is_alive(it);
+        // A log that cannot be read may have such a process.
+        if client.is_none() || self.logged_clients().is_ok_and(|all| !all.iter().any(waits)) {
             self.set_idle(true);
             // Another mount of this machine may serve the next client.
             self.redo_log().into_iter().for_each(|log| log.close());
@@ -111,9 +113,10 @@ impl BlockFile {
     }
 
     /// Whether this process is connected, or was when its daemon ended.
-    pub fn has_served(&self, client: Option<Client>) -> bool {
-        let (logged, admitted) = (self.logged_clients(), self.admitted.borrow());
-        logged.iter().chain(admitted.iter().flatten()).any(|it| Some(*it) == client)
+    pub fn has_served(&self, client: Option<Client>) -> Result<bool> {
+        let logged = self.logged_clients()?;
+        let admitted = self.admitted.borrow();
+        Ok(logged.iter().chain(admitted.iter().flatten()).any(|it| Some(*it) == client))
     }
 
     /// Whether a process that could not resume still runs.
@@ -121,8 +124,8 @@ impl BlockFile {
         self.refused.get().is_some_and(|client| self.machine.is_alive(&client))
     }
 
-    pub(super) fn logged_clients(&self) -> Vec<Client> {
-        self.redo_log().map(|log| log.clients()).unwrap_or_default()
+    pub(super) fn logged_clients(&self) -> Result<Vec<Client>> {
+        self.redo_log().map_or(Ok(Vec::new()), |log| log.clients())
     }
 
     /// Fails with `Locked` if another export, on any host, has the writer lock.

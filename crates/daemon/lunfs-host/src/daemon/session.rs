@@ -22,10 +22,11 @@ use std::time::Duration;
 
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{ErrorKind, Response, request};
+use lunfs_core::export::redo_log::WaitingVm;
 use lunfs_core::{StopReason, Volume};
 use lunfs_sys::mount_table::mounted_at;
 use lunfs_sys::run::cause;
-use lunfs_sys::{Mount, Result, Signals};
+use lunfs_sys::{HostError, Mount, Result, Signals};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use tokio::task::{self, JoinHandle};
@@ -95,8 +96,8 @@ pub async fn serve_in_succession(
     let mut serving = start_serving(&volume);
     let array = config.array.clone();
     match start(&volume, fuse, config, succession) {
-        Ok(mut session) => {
-            session.exports.hold_for_waiting_vms().await;
+        Ok((mut session, waiting)) => {
+            session.exports.hold_for(waiting).await;
             session.take_over_exports().await;
             if let Some(seal) = session.succession.seal.take() {
                 seal.end().await;
@@ -146,18 +147,19 @@ fn start(
     fuse: &FuseOptions,
     config: MountConfig,
     succession: Succession,
-) -> Result<Session> {
+) -> Result<(Session, Vec<WaitingVm>)> {
     let signals = Signals::listen_for_mount()?;
-    let kernel = FuseMount::start(volume, fuse, config.direct.clone())?;
-    cause::forget(kernel.mount());
     let exports =
         Exports::new(volume, (Arc::clone(&config.lun), config.direct.clone()), config.read_only);
+    let waiting = exports.find_waiting_vms().map_err(|e| HostError::new(e.what))?;
+    let kernel = FuseMount::start(volume, fuse, config.direct.clone())?;
+    cause::forget(kernel.mount());
     let device = Some(ExclusiveOpen::start(Arc::clone(&config.lun)));
     match Control::start(volume, config, kernel.mount(), &exports) {
         Ok((control, unmounts)) => {
             let volume = Rc::clone(volume);
             let saved = exports.saved_list(&kernel.mount().point);
-            Ok(Session {
+            let session = Session {
                 volume,
                 kernel,
                 unmounts,
@@ -169,7 +171,8 @@ fn start(
                 succession,
                 saved,
                 _control: control,
-            })
+            };
+            Ok((session, waiting))
         }
         Err(e) => {
             let _ = rustix::mount::unmount(&kernel.mount().point, UnmountFlags::DETACH);

@@ -41,12 +41,16 @@ impl HeldFiles {
         Rc::new(HeldFiles { volume: Rc::clone(volume), files: RefCell::default() })
     }
 
-    /// Locks the files in the redo logs of dead daemons, before the mount serves requests. `number`
-    /// allocates export numbers.
-    pub async fn lock_all(self: &Rc<Self>, names: &LogPaths, number: impl Fn() -> u64) {
+    /// Locks the files of these VMs, before the mount serves requests. `number` allocates export
+    /// numbers.
+    pub async fn lock_all(
+        self: &Rc<Self>,
+        waiting: Vec<WaitingVm>,
+        names: &LogPaths,
+        number: impl Fn() -> u64,
+    ) {
         let locking = async {
-            for vm in Vec::from_iter(names.all().filter_map(|(file, log)| WaitingVm::at(log, file)))
-            {
+            for vm in waiting {
                 if !vm.refuse_if_restored(&self.volume).await {
                     let (volume, file, log) =
                         (Rc::clone(&self.volume), vm.file, names.location(vm.file));

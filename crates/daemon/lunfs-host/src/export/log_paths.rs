@@ -19,9 +19,9 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use lunfs_core::FileId;
 use lunfs_core::export::machine::{Machine, Open};
-use lunfs_core::export::redo_log::LogLocation;
+use lunfs_core::export::redo_log::{LogLocation, all_logs};
+use lunfs_core::{FileId, Result};
 use lunfs_format::{BlockNo, Holder, VolumeId};
 use lunfs_sys::{Mount, mounts};
 use rustix::fs::{CWD, FileType, RenameFlags, fstat, major, minor, renameat_with};
@@ -55,11 +55,7 @@ impl LogPaths {
 
     /// Where a file's log is.
     pub fn location(&self, file: FileId) -> LogLocation {
-        self.at(self.path(file))
-    }
-
-    fn at(&self, path: PathBuf) -> LogLocation {
-        LogLocation { machine: Rc::clone(&self.machine), path }
+        LogLocation { machine: Rc::clone(&self.machine), path: self.path(file) }
     }
 
     fn path(&self, FileId { addr, birth }: FileId) -> PathBuf {
@@ -72,40 +68,43 @@ impl LogPaths {
     }
 
     /// All logs of this volume.
-    pub fn all(&self) -> impl Iterator<Item = (FileId, LogLocation)> {
-        self.entries().filter_map(|(name, path)| {
+    pub fn all(&self) -> Result<Vec<(FileId, LogLocation)>> {
+        let logs = self.entries()?.filter_map(|(name, log)| {
             let file = self.of_volume(&name)?.strip_suffix(&self.storage)?.strip_suffix('-')?;
-            Some((file_id(file)?, self.at(path)))
-        })
+            Some((file_id(file)?, log))
+        });
+        Ok(logs.collect())
     }
 
     /// Renames the logs of dead daemons that served this LUN to their current names. `is_ours`
     /// decides whether an incarnation has mounted this LUN.
-    pub fn rename_served_by(&self, is_ours: impl Fn(Holder) -> bool) {
-        self.rename_outdated(|served_by| served_by.is_some_and(&is_ours));
+    pub fn rename_served_by(&self, is_ours: impl Fn(Holder) -> bool) -> Result<()> {
+        self.rename_outdated(|served_by| served_by.is_some_and(&is_ours))
     }
 
     /// `is_ours` decides whether a log's last daemon served this LUN rather than a copy.
-    fn rename_outdated(&self, is_ours: impl Fn(Option<Holder>) -> bool) {
-        for (name, path) in self.entries() {
+    fn rename_outdated(&self, is_ours: impl Fn(Option<Holder>) -> bool) -> Result<()> {
+        for (name, old) in self.entries()? {
             let Some((file, storage)) = self.of_volume(&name).and_then(parts) else { continue };
             if storage
                 .is_some_and(|storage| storage == self.storage || self.may_be_attached(storage))
             {
                 continue;
             }
+            let opened = self.machine.open_log(&old.path, Open::Locked);
             // A live daemon keeps using the old name.
-            let Ok(Some(log)) = self.machine.open_log(&path, Open::Locked) else { continue };
-            let header = self.at(path.clone()).header_of(&*log).ok().flatten();
+            let Some(log) = opened.map_err(|e| old.unreadable(&e))? else { continue };
+            let header = old.header_of(&*log).map_err(|e| old.unreadable(&e))?;
             if !is_ours(header.and_then(|header| header.served_by())) {
                 continue;
             }
             let new = self.path(file);
             // If the new name exists, the old log stays and its clients are refused.
-            if let Err(e) = renameat_with(CWD, &path, CWD, &new, RenameFlags::NOREPLACE) {
-                tracing::warn!(event = "export", "cannot rename {}: {e}", path.display());
+            if let Err(e) = renameat_with(CWD, &old.path, CWD, &new, RenameFlags::NOREPLACE) {
+                tracing::warn!(event = "export", "cannot rename {}: {e}", old.path.display());
             }
         }
+        Ok(())
     }
 
     /// Whether the LUN with these numbers may still be attached, which makes ours a copy. An image
@@ -124,9 +123,9 @@ impl LogPaths {
         major == 0 || mounts().map_or(true, |all| all.iter().any(is_match))
     }
 
-    fn entries(&self) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-        let logs = self.machine.logs().into_iter();
-        logs.filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path)))
+    fn entries(&self) -> Result<impl Iterator<Item = (String, LogLocation)> + use<>> {
+        let logs = all_logs(&self.machine)?.into_iter();
+        Ok(logs.filter_map(|log| Some((log.path.file_name()?.to_str()?.to_owned(), log))))
     }
 
     fn of_volume<'n>(&self, name: &'n str) -> Option<&'n str> {
@@ -177,12 +176,14 @@ mod tests {
         File::create_new(one.path(FILE)).unwrap();
         let released = directory.join(format!("{}-1f05-b", VolumeId([7; 16])));
         File::create_new(&released).unwrap();
-        let all = |names: &LogPaths| names.all().map(|(file, _)| file).collect::<Vec<_>>();
+        let all = |names: &LogPaths| {
+            Vec::from_iter(names.all().unwrap().into_iter().map(|(file, _)| file))
+        };
         assert_eq!((all(&one), all(&copy)), (vec![FILE], Vec::new()));
 
-        copy.rename_outdated(|_| false);
+        copy.rename_outdated(|_| false).unwrap();
         assert!(released.exists(), "no daemon served the copy");
-        one.rename_outdated(|_| true);
+        one.rename_outdated(|_| true).unwrap();
         assert!(!released.exists());
         assert_eq!(all(&one).len(), 2);
 
@@ -192,7 +193,7 @@ mod tests {
         let [away, there] = ["fffff00-0", copy.storage()].map(before);
         File::create_new(&away).unwrap();
         File::create_new(&there).unwrap();
-        one.rename_outdated(|_| true);
+        one.rename_outdated(|_| true).unwrap();
         assert!(!away.exists() && there.exists());
         assert_eq!(all(&one).len(), 3);
         fs::remove_dir_all(&directory).unwrap();

@@ -14,6 +14,7 @@ use lunfs_core::export::machine::{Client, LogFile, LogLayout, Machine, Open};
 use lunfs_sys::process::{process_name, process_of};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
 use super::log_file::{LAYOUT, Log};
@@ -29,6 +30,19 @@ pub struct HostMachine {
     /// Of the redo logs.
     pub directory: PathBuf,
     pub failed_flushes: u64,
+}
+
+impl HostMachine {
+    /// A daemon without access to another user's directory works without logs. The listings refuse
+    /// the clients of that user's daemons.
+    fn means_no_log(&self, error: &io::Error) -> bool {
+        let is_ours = |directory: fs::Metadata| directory.uid() == geteuid().as_raw();
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => true,
+            io::ErrorKind::PermissionDenied => !fs::metadata(&self.directory).is_ok_and(is_ours),
+            _ => false,
+        }
+    }
 }
 
 impl Machine for HostMachine {
@@ -53,8 +67,17 @@ impl Machine for HostMachine {
         LAYOUT
     }
 
-    fn logs(&self) -> Vec<PathBuf> {
-        fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|it| it.path()).collect()
+    fn logs(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match fs::read_dir(&self.directory) {
+            Err(e) if self.means_no_log(&e) => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let mut logs = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            logs.extend(entry.file_type()?.is_file().then(|| entry.path()));
+        }
+        Ok(logs)
     }
 
     fn open_log(&self, path: &Path, how: Open) -> io::Result<Option<Arc<dyn LogFile>>> {
@@ -70,7 +93,7 @@ impl Machine for HostMachine {
             }
         };
         match opened {
-            Err(e) if e.kind() == io::ErrorKind::NotFound && how != Open::Created => Ok(None),
+            Err(e) if self.means_no_log(&e) && how != Open::Created => Ok(None),
             opened => Ok(opened?.map(|file| Arc::new(Log::new(file)) as _)),
         }
     }
@@ -139,6 +162,7 @@ mod tests {
     use lunfs_format::{Holder, Incarnation, SlotNo};
 
     use super::*;
+    use crate::scratch::without_descriptors;
 
     /// A log in a directory of its own, whose client is this process.
     struct Fixture(LogLocation, Client);
@@ -162,7 +186,7 @@ mod tests {
 
         /// `None`: no dead daemon has served the client.
         fn replayed(&self) -> Option<Vec<u64>> {
-            let dead = RedoLog::new(self.0.clone()).lock_dead_log(Some(self.1))?;
+            let dead = RedoLog::new(self.0.clone()).lock_dead_log(Some(self.1)).unwrap()?;
             Some(dead.changes.iter().map(|change| change.range().0).collect())
         }
 
@@ -215,5 +239,17 @@ mod tests {
         drop(log);
         sweep(&fixture.0.machine);
         assert_eq!(fixture.replayed(), Some(Vec::new()));
+    }
+
+    #[test]
+    fn logs_that_cannot_be_listed_are_not_missing() {
+        let fixture = Fixture::new();
+        let directory = fixture.0.path.parent().unwrap().to_owned();
+        let machine = HostMachine { directory: directory.clone(), failed_flushes: 0 };
+        assert!(machine.logs().unwrap().is_empty());
+        let _log = fixture.serving(fixture.1);
+        fs::create_dir(directory.join("no log")).unwrap();
+        assert!(without_descriptors(|| machine.logs()).is_err());
+        assert_eq!(machine.logs().unwrap(), [fixture.0.path.as_path()]);
     }
 }

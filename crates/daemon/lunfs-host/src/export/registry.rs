@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState};
-use lunfs_core::export::redo_log::{RedoLog, sweep};
+use lunfs_core::export::redo_log::{RedoLog, WaitingVm, sweep};
 use lunfs_core::export::unlist_all;
 use lunfs_core::{FileId, Volume};
 use lunfs_sys::Mount;
@@ -205,20 +205,28 @@ impl Exports {
         })
     }
 
-    /// Locks the files of VMs whose daemon died. Runs before the mount serves requests.
-    pub async fn hold_for_waiting_vms(&self) {
+    /// Finds the VMs whose daemon died. After an error the mount must not start, since it would
+    /// admit other writers to their files.
+    pub fn find_waiting_vms(&self) -> lunfs_core::Result<Vec<WaitingVm>> {
         // A LUN that is opened read-only is a copy, for which no VM waits.
         if fcntl_getfl(&self.luns.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
-            return;
+            return Ok(Vec::new());
         }
-        self.log_paths.rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
-        self.held.lock_all(&self.log_paths, next_number).await;
+        self.log_paths
+            .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation))?;
+        let logs = self.log_paths.all()?.into_iter();
+        logs.filter_map(|(file, log)| WaitingVm::at(log, file).transpose()).collect()
+    }
+
+    /// Locks the files of those VMs. Runs before the mount serves requests.
+    pub async fn hold_for(&self, waiting: Vec<WaitingVm>) {
+        self.held.lock_all(waiting, &self.log_paths, next_number).await;
     }
 
     /// Precedes a clean unmount without clients. A slow LUN does not delay it for long.
     pub async fn unlist_former_clients(&self) {
         let mut logs = self.redo_log.borrow().clone();
-        logs.retain(|_, log| !log.clients().is_empty());
+        logs.retain(|_, log| log.clients() != Ok(Vec::new()));
         for (file, volume) in logs.into_keys().map(|file| (file, Rc::clone(&self.volume))) {
             let unlisting = task::spawn_local(async move { unlist_all(&volume, file).await });
             drop(tokio::time::timeout(END_MAX, unlisting).await);

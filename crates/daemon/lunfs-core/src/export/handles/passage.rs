@@ -87,11 +87,11 @@ impl Handles<'_> {
     pub(super) async fn leave_redo_log(&self) -> Result<()> {
         let writers = self.table().borrow().writers.clone();
         for client in writers {
-            if self.file.has_served(client) {
+            if self.file.has_served(client)? {
                 self.enter_once(client).await?;
                 self.file.exit(client).await;
             }
-            if self.file.has_served(client) {
+            if self.file.has_served(client)? {
                 return Err(Error::new(
                     Kind::Io,
                     "its guest stays in the redo log of the old disk",

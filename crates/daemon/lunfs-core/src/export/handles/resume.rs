@@ -120,7 +120,7 @@ impl Handles<'_> {
         if self.file.admitted.borrow().contains(&client) {
             return Ok(());
         }
-        if !self.file.has_served(client) && self.file.listings_of(client).await?.is_empty() {
+        if !self.file.has_served(client)? && self.file.listings_of(client).await?.is_empty() {
             let why = "the redo log of its daemon is missing, or another writer has used the disk";
             return if is_writer { Err(Error::new(Kind::Invalid, why)) } else { Ok(()) };
         }
@@ -134,8 +134,10 @@ impl Handles<'_> {
             return Ok(());
         }
         self.file.enter(client, Attachment::Client).await?;
-        // The replay for another process has carried this one over already.
-        if self.file.logged_clients().iter().filter(|it| Some(**it) == client).count() > 1 {
+        // The replay for another process has carried this one over already. This daemon then owns
+        // the log, whose clients it knows without a read.
+        let logged = self.file.logged_clients().unwrap_or_default();
+        if logged.iter().filter(|it| Some(**it) == client).count() > 1 {
             self.file.redo_log().into_iter().for_each(|log| log.leave(client));
         }
         Ok(())

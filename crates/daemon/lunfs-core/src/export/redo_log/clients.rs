@@ -6,6 +6,7 @@
 //!   the process is refused for its lifetime, because its caches are older than the file (R25).
 //! - A daemon holds the lock of its logs. It reuses a dead daemon's log file, so the clients listed
 //!   there are known at every moment, and it never removes a log that it has not locked.
+//! - A log that cannot be read is an error, never a missing log.
 
 use std::io;
 use std::sync::Arc;
@@ -14,39 +15,33 @@ use lunfs_format::Holder;
 
 use super::header::{Entries, Header};
 use super::{DeadLog, LogLocation, RedoLog, State};
+use crate::error::Result;
 use crate::export::machine::{Client, LogFile, Open};
 use crate::log_buffer::layout::HEADER_LEN;
 
 impl RedoLog {
     /// Whether another writer has used the file since this client's daemon died.
-    pub fn is_refused(&self, client: Option<Client>) -> bool {
-        let state = self.state.borrow();
+    pub fn is_refused(&self, client: Option<Client>) -> Result<bool> {
         let is_known = |header: &Header| header.refused.iter().any(|it| it.is(client));
-        // Another mount, dead or alive, may have the log.
-        let elsewhere = || self.location.header().is_some_and(|header| is_known(&header));
-        is_known(&state.header) || (state.file.is_none() && elsewhere())
+        Ok(is_known(&self.state.borrow().header)
+            || self.foreign_header()?.is_some_and(|header| is_known(&header)))
+    }
+
+    /// The header of the log while another daemon, dead or alive, has it.
+    fn foreign_header(&self) -> Result<Option<Header>> {
+        if self.owns_file() { Ok(None) } else { self.location.header() }
     }
 
     /// Reads a dead daemon's log for a reconnecting client. The result keeps the log locked.
-    pub fn lock_dead_log(&self, client: Option<Client>) -> Option<DeadLog> {
-        let client = client.filter(|_| !self.owns_file())?;
-        self.location.read_dead_log(client).unwrap_or_else(|error| self.unreadable(&error))
+    pub fn lock_dead_log(&self, client: Option<Client>) -> Result<Option<DeadLog>> {
+        let Some(client) = client.filter(|_| !self.owns_file()) else { return Ok(None) };
+        self.location.read_dead_log(client).map_err(|error| self.location.unreadable(&error))
     }
 
     /// Whether a daemon that served or refused this client has died since `lock_dead_log`.
-    pub fn dead_log_lists(&self, client: Option<Client>) -> bool {
-        let Some(client) = client.filter(|_| !self.owns_file()) else { return false };
-        self.location.dead_log_lists(client).unwrap_or_else(|error| self.unreadable(&error))
-    }
-
-    fn unreadable<T: Default>(&self, error: &io::Error) -> T {
-        let label = self.location.path.display();
-        tracing::error!(
-            event = "export",
-            "a VM's unflushed writes are lost because {label} cannot be read: {error}; \
-             restart the VM on this disk and check its file systems"
-        );
-        T::default()
+    pub fn dead_log_lists(&self, client: Option<Client>) -> Result<bool> {
+        let Some(client) = client.filter(|_| !self.owns_file()) else { return Ok(false) };
+        self.location.dead_log_lists(client)
     }
 
     /// Registers a client that has acquired the disk. The `dead` log is replayed and durable, and
@@ -93,10 +88,10 @@ impl RedoLog {
     }
 
     /// The process of each connection that the log lists, whichever daemon has it.
-    pub fn clients(&self) -> Vec<Client> {
-        let state = self.state.borrow();
-        let elsewhere = state.file.is_none().then(|| self.location.header()).flatten();
-        elsewhere.iter().chain([&state.header]).flat_map(|header| header.clients.clone()).collect()
+    pub fn clients(&self) -> Result<Vec<Client>> {
+        let mut all = self.foreign_header()?.map(|header| header.clients).unwrap_or_default();
+        all.extend(&self.state.borrow().header.clients);
+        Ok(all)
     }
 
     /// The clients that belong into this daemon's listing once one connection has left. One that

@@ -40,7 +40,7 @@ mod replay;
 mod waiting;
 
 pub use header::Header;
-pub use recovery::{DeadLog, LogLocation, had_another_file, sweep};
+pub use recovery::{DeadLog, LogLocation, all_logs, had_another_file, sweep};
 pub(super) use replay::{last_values, within};
 pub use waiting::WaitingVm;
 pub(super) use waiting::{is_restored, nanoseconds};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::header::{Entries, Header};
 use super::{Change, halves};
 use crate::env::Bytes;
+use crate::error::{Error, Kind, Result};
 use crate::export::machine::{Client, LogFile, LogLayout, Machine, Open};
 use crate::log_buffer::layout::{Descriptor, HEADER_LEN};
 
@@ -74,9 +75,26 @@ impl LogLocation {
         );
     }
 
+    /// The error of a failed read. Its kind refuses no client for good, so each may try again.
+    pub fn unreadable(&self, error: &io::Error) -> Error {
+        let why = format!(
+            "cannot read the redo log {}: {error}. It is kept, and may have unflushed writes of a \
+             VM: try again; if the error stays, stop that VM, remove the log, and check the VM's \
+             file systems",
+            self.path.display()
+        );
+        Error::new(Kind::Io, why)
+    }
+
     /// Reads the header without locking the log.
-    pub(in crate::export) fn header(&self) -> Option<Header> {
-        self.header_of(&*self.open(Open::Unlocked).ok()??).ok()?
+    pub(in crate::export) fn header(&self) -> Result<Option<Header>> {
+        self.read_header(Open::Unlocked)
+    }
+
+    /// `None` if there is no valid header, or `how` needs a lock that another daemon has.
+    pub(super) fn read_header(&self, how: Open) -> Result<Option<Header>> {
+        let read = || self.open(how)?.map_or(Ok(None), |log| self.header_of(&*log));
+        read().map_err(|error| self.unreadable(&error))
     }
 
     /// `None` if the header is incomplete or from another boot.
@@ -94,9 +112,9 @@ impl LogLocation {
     }
 
     /// Whether a dead daemon's log lists this client, as served or as refused.
-    pub(super) fn dead_log_lists(&self, client: Client) -> io::Result<bool> {
-        let Some(log) = self.open(Open::LockedWithRetries)? else { return Ok(false) };
-        Ok(self.header_of(&*log)?.is_some_and(|header| header.all().any(|it| it.is(Some(client)))))
+    pub(super) fn dead_log_lists(&self, client: Client) -> Result<bool> {
+        let header = self.read_header(Open::LockedWithRetries)?;
+        Ok(header.is_some_and(|header| header.all().any(|it| it.is(Some(client)))))
     }
 
     /// Reads a dead daemon's log, if it has served this client.
@@ -121,13 +139,18 @@ impl LogLocation {
     }
 }
 
-fn all_logs(machine: &Rc<dyn Machine>) -> impl Iterator<Item = LogLocation> {
-    machine.logs().into_iter().map(|path| LogLocation { machine: Rc::clone(machine), path })
+/// The logs of all daemons of a machine, dead or alive.
+pub fn all_logs(machine: &Rc<dyn Machine>) -> Result<Vec<LogLocation>> {
+    let paths = machine.logs().map_err(|error| {
+        let why = format!("cannot list the redo logs: {error}; none was changed: try again");
+        Error::new(Kind::Io, why)
+    })?;
+    Ok(paths.into_iter().map(|path| LogLocation { machine: Rc::clone(machine), path }).collect())
 }
 
-/// Removes abandoned logs whose clients have all exited.
+/// Removes abandoned logs whose clients have all exited. A log that cannot be read stays.
 pub fn sweep(machine: &Rc<dyn Machine>) {
-    for location in all_logs(machine) {
+    for location in all_logs(machine).unwrap_or_default() {
         let Ok(Some(file)) = location.open(Open::Locked) else { continue };
         let is_waited_for = |header: Header| header.all().any(|client| machine.is_alive(client));
         if location.header_of(&*file).is_ok_and(|header| !header.is_some_and(is_waited_for)) {
@@ -137,10 +160,17 @@ pub fn sweep(machine: &Rc<dyn Machine>) {
 }
 
 /// Whether a log other than `own` lists this client at the same socket.
-pub fn had_another_file(machine: &Rc<dyn Machine>, own: Option<&Path>, client: Client) -> bool {
-    all_logs(machine)
-        .filter(|location| Some(location.path.as_path()) != own)
-        .any(|other| other.header().is_some_and(|header| header.all().any(|it| *it == client)))
+pub fn had_another_file(
+    machine: &Rc<dyn Machine>,
+    own: Option<&Path>,
+    client: Client,
+) -> Result<bool> {
+    for other in all_logs(machine)?.iter().filter(|log| Some(log.path.as_path()) != own) {
+        if other.header()?.is_some_and(|header| header.all().any(|it| *it == client)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The changes in a log of segments from sequence number `from` on, each with its number.

@@ -3,7 +3,7 @@
 use lunfs_format::{Holder, Timestamp};
 
 use super::LogLocation;
-use crate::error::Kind;
+use crate::error::{Kind, Result};
 use crate::export::machine::{Client, Open};
 use crate::types::{Boxed, FileId};
 use crate::volume::Volume;
@@ -17,22 +17,34 @@ pub struct WaitingVm {
     location: LogLocation,
     /// The incarnation that last served the clients.
     served_by: Option<Holder>,
+    /// The clients that it has left in the log.
+    listed: Vec<Client>,
 }
 
 impl WaitingVm {
     /// `None` if the log's daemon lives, or none of its clients does.
-    pub fn at(location: LogLocation, file: FileId) -> Option<WaitingVm> {
-        let header = location.header_of(&*location.open(Open::Locked).ok()??).ok()??;
-        let (durable_ctime, served_by) = (header.durable_ctime, header.served_by());
-        let vm = WaitingVm { file, durable_ctime, location, served_by };
-        (!vm.clients().is_empty()).then_some(vm)
+    pub fn at(location: LogLocation, file: FileId) -> Result<Option<WaitingVm>> {
+        let Some(header) = location.read_header(Open::Locked)? else { return Ok(None) };
+        let vm = WaitingVm {
+            file,
+            durable_ctime: header.durable_ctime,
+            location,
+            served_by: header.served_by(),
+            listed: header.clients,
+        };
+        Ok((!vm.clients().is_empty()).then_some(vm))
     }
 
     /// The live clients that have not reconnected. A daemon that admits one of them rewrites the
-    /// header with its own incarnation.
+    /// header with its own incarnation. While the log cannot be read, all count as waiting.
     pub fn clients(&self) -> Vec<Client> {
-        let header = self.location.header().filter(|it| it.served_by() == self.served_by);
-        self.location.alive(&header.map(|header| header.clients).unwrap_or_default())
+        match self.location.header() {
+            Ok(Some(header)) if header.served_by() == self.served_by => {
+                self.location.alive(&header.clients)
+            }
+            Ok(_) => Vec::new(),
+            Err(_) => self.location.alive(&self.listed),
+        }
     }
 
     /// Refuses the clients for their lifetime if the file is older than their last flush, which

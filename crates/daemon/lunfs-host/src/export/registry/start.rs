@@ -281,7 +281,7 @@ impl Exports {
         if !file.is_read_only() {
             // Another mount, of an older version, may have served the file and died since.
             self.log_paths
-                .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation));
+                .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation))?;
         }
         if let Some(since) = &options.since {
             file.compare_with(since).await?;

@@ -167,7 +167,7 @@ impl Export {
         if let Some(readers) = self.complete_locks(&file.volume).await? {
             return Err(Error::new(Kind::Locked, format!("the file is locked by {readers}")));
         }
-        if file.has_served(client) || self.is_open_in(client) {
+        if self.is_open_in(client) || file.has_served(client)? {
             return Ok(());
         }
         let why = match refusal(&self.state_of_name(&file.volume).await?) {
