@@ -11,14 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::export::machine::{Client, LogFile, LogLayout, Machine, Open};
-use lunfs_sys::process::{process_name, process_of};
+use lunfs_core::{Error, Kind, Result};
+use lunfs_sys::process::process_name;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
 use super::log_file::{LAYOUT, Log};
-use crate::sys::identity::{boot_id, process_start};
+use crate::sys::identity::{boot_id, process_start, thread_group};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
@@ -52,7 +53,10 @@ impl Machine for HostMachine {
 
     fn is_alive(&self, client: &Client) -> bool {
         let pid = u32::try_from(client.pid).unwrap_or(0);
-        matches!(process_start(pid), Ok(Some(start)) if start == client.start)
+        match process_start(pid) {
+            Ok(start) => start == Some(client.start),
+            Err(e) => !is_invisible(&e),
+        }
     }
 
     fn process_name(&self, pid: u64) -> Option<String> {
@@ -132,19 +136,36 @@ fn lock_with_retries(path: &Path, options: &OpenOptions) -> io::Result<Option<Fi
     Ok(None)
 }
 
-/// `None` if the peer process cannot be identified.
-pub fn client_of(stream: &UnixStream) -> Option<Client> {
-    let pid = u32::try_from(stream.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid > 0)?;
-    let (start, address) = (process_start(pid).ok()??, stream.local_addr().ok()?);
-    let name = address.as_pathname().map_or(&[][..], |path| path.as_os_str().as_bytes());
-    Some(Client { pid: pid.into(), start, socket: hash_path(name) })
+/// `None` if this daemon cannot see the peer process. Such a client gets no replay.
+pub fn client_of(stream: &UnixStream) -> Result<Option<Client>> {
+    identified(|| {
+        let pid = stream.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok());
+        let address = stream.local_addr()?;
+        client(pid, address.as_pathname().unwrap_or(Path::new("")))
+    })
 }
 
 /// The same for a thread that opens the file export at `path`.
-pub fn client_of_thread(thread: u32, path: &Path) -> Option<Client> {
-    let pid = process_of(thread)?;
-    let (start, name) = (process_start(pid).ok()??, path.as_os_str().as_bytes());
-    Some(Client { pid: pid.into(), start, socket: hash_path(name) })
+pub fn client_of_thread(thread: u32, path: &Path) -> Result<Option<Client>> {
+    identified(|| client(thread_group(thread)?, path))
+}
+
+fn client(pid: Option<u32>, socket: &Path) -> io::Result<Option<Client>> {
+    let Some(pid) = pid else { return Ok(None) };
+    let socket = hash_path(socket.as_os_str().as_bytes());
+    Ok(process_start(pid)?.map(|start| Client { pid: pid.into(), start, socket }))
+}
+
+fn identified(identify: impl FnOnce() -> io::Result<Option<Client>>) -> Result<Option<Client>> {
+    identify().or_else(|error| {
+        let why = format!("cannot identify its process: {error}; nothing is lost: try again");
+        if is_invisible(&error) { Ok(None) } else { Err(Error::new(Kind::Io, why)) }
+    })
+}
+
+/// Whether a process has exited, is in another PID namespace, or is hidden from this user.
+fn is_invisible(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH | libc::EPERM | libc::EACCES))
 }
 
 /// FNV-1a, which must stay the same in all versions.
@@ -162,7 +183,7 @@ mod tests {
     use lunfs_format::{Holder, Incarnation, SlotNo};
 
     use super::*;
-    use crate::scratch::without_descriptors;
+    use crate::scratch::{block_on, without_descriptors};
 
     /// A log in a directory of its own, whose client is this process.
     struct Fixture(LogLocation, Client);
@@ -251,5 +272,30 @@ mod tests {
         fs::create_dir(directory.join("no log")).unwrap();
         assert!(without_descriptors(|| machine.logs()).is_err());
         assert_eq!(machine.logs().unwrap(), [fixture.0.path.as_path()]);
+    }
+
+    /// A daemon that was out of descriptors took a waiting VM for ended, and dropped it from its
+    /// log.
+    #[test]
+    fn a_process_that_cannot_be_examined_counts_as_alive() {
+        let machine = HostMachine { directory: PathBuf::new(), failed_flushes: 0 };
+        let client = Fixture::new().1;
+        assert!(without_descriptors(|| machine.is_alive(&client)));
+        assert!(!machine.is_alive(&Client { pid: u32::MAX.into(), ..client }));
+    }
+
+    /// A VM whose connection took the daemon's last descriptor was admitted as a stranger, without
+    /// its unflushed writes.
+    #[test]
+    fn a_client_that_cannot_be_examined_is_not_anonymous() {
+        block_on(async {
+            let (stream, _peer) = UnixStream::pair().unwrap();
+            assert!(client_of(&stream).unwrap().is_some());
+            assert!(without_descriptors(|| client_of(&stream)).is_err());
+        });
+        let of_thread = |thread| client_of_thread(thread, Path::new("f"));
+        assert!(of_thread(std::process::id()).unwrap().is_some());
+        assert!(without_descriptors(|| of_thread(std::process::id())).is_err());
+        assert_eq!(of_thread(0), Ok(None));
     }
 }

@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::sync::OnceLock;
 
 use lunfs_core::Identity;
 use lunfs_sys::{HostError, Result, random_bytes};
@@ -47,7 +48,18 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
 
 /// Start time of a process in clock ticks since boot; `None` if it cannot be parsed.
 pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
-    Ok(parse_start_time(&fs::read_to_string(format!("/proc/{pid}/stat"))?))
+    Ok(parse_start_time(&read_proc(pid, "stat")?))
+}
+
+/// The process of a thread; `None` if it cannot be parsed.
+pub(crate) fn thread_group(thread: u32) -> std::io::Result<Option<u32>> {
+    let status = read_proc(thread, "status")?;
+    Ok(status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok()))
+}
+
+/// The kernel cuts the name of a process after 15 bytes, even within a character.
+fn read_proc(id: u32, file: &str) -> std::io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(format!("/proc/{id}/{file}"))?).into_owned())
 }
 
 /// Field 22. The name in field 2 may contain spaces and parentheses, so count from its end.
@@ -56,11 +68,17 @@ fn parse_start_time(stat: &str) -> Option<u64> {
     after_name.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
-/// Random, and new at each boot.
+/// Random, and new at each boot. It is read once, so it cannot fail in a daemon that has joined.
 pub(crate) fn boot_id() -> Result<[u8; 16]> {
+    static KNOWN: OnceLock<[u8; 16]> = OnceLock::new();
+    if let Some(id) = KNOWN.get() {
+        return Ok(*id);
+    }
     let text = fs::read_to_string(BOOT_ID)
         .map_err(|e| HostError::io(format!("cannot read {BOOT_ID}"), e))?;
-    hex16(&text).ok_or_else(|| HostError::new(format!("{BOOT_ID} is not an id: {text:?}")))
+    let id =
+        hex16(&text).ok_or_else(|| HostError::new(format!("{BOOT_ID} is not an id: {text:?}")))?;
+    Ok(*KNOWN.get_or_init(|| id))
 }
 
 /// The hardware id; empty if there is no unique one.
@@ -120,6 +138,26 @@ mod tests {
         let stat = format!("77 (a) S (b c) S {}", fields.join(" "));
         assert_eq!(parse_start_time(&stat), Some(22));
         assert_eq!(parse_start_time("77 (cut off"), None);
+    }
+
+    /// A VM with such a name was an anonymous client, whose redo log no daemon replayed.
+    #[test]
+    fn a_process_name_may_end_within_a_character() {
+        let renamed = || {
+            fs::write("/proc/thread-self/comm", b"gesch\xc3").unwrap();
+            let link = fs::read_link("/proc/thread-self").unwrap();
+            let thread = link.file_name().unwrap().to_str().unwrap().parse().unwrap();
+            assert!(process_start(thread).unwrap().is_some());
+            assert_eq!(thread_group(thread).unwrap(), Some(std::process::id()));
+        };
+        std::thread::spawn(renamed).join().unwrap();
+    }
+
+    /// Without it a guest had no identity, and was admitted after another had used its disk.
+    #[test]
+    fn the_boot_id_stays_known_without_descriptors() {
+        let id = boot_id().unwrap();
+        assert_eq!(crate::scratch::without_descriptors(boot_id).unwrap(), id);
     }
 
     #[test]

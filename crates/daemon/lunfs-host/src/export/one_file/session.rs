@@ -184,7 +184,7 @@ impl<'a> Session<'a> {
         if !is_read && self.file.refuses_writes() {
             return Err(Kind::ReadOnly.into());
         }
-        let client = client_of_thread(thread, &self.state.mount.path);
+        let client = client_of_thread(thread, &self.state.mount.path)?;
         (self.ensure_admissible)(client).await?;
         // The same if the kernel sends the request again, which only sets its highest bit.
         let id = handle_id(self.state.id.wrapping_add(unique));
@@ -247,7 +247,7 @@ impl<'a> Session<'a> {
             if size < self.size.get() && self.state.export.borrow().tpm && self.file.is_disk {
                 return Err(Kind::ReadOnly.into());
             }
-            let client = client_of_thread(thread, &self.state.mount.path);
+            let client = client_of_thread(thread, &self.state.mount.path)?;
             self.handles.resize(client, size).await.map_err(as_busy)?;
         }
         let (Owner { uid, gid }, mode) = self.state.export.borrow().access();

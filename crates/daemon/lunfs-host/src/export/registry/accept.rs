@@ -96,7 +96,7 @@ async fn admit_and_serve(
     stream: UnixStream,
     ended: impl Future<Output = ()>,
 ) -> lunfs_core::Result<io::Result<()>> {
-    let peer = client_of(&stream);
+    let peer = client_of(&stream)?;
     let session = async {
         export.ensure_admissible(file, peer).await?;
         let attachment = match export.protocol {
