@@ -116,11 +116,27 @@ impl LogPaths {
         let (major, minor) = (major(device), minor(device));
         if inode == 0 {
             let lun = PathBuf::from(format!("/dev/block/{major}:{minor}"));
-            return identity_at(&lun).is_some_and(|found| found.to_string() == self.volume);
+            return self.may_be_on(&lun);
         }
         // On btrfs and overlayfs, files have anonymous device numbers that differ from the mount's.
         let is_match = |mount: &Mount| mount.device == (major, minor);
         major == 0 || mounts().map_or(true, |all| all.iter().any(is_match))
+    }
+
+    /// A LUN that fails or hangs may be the original, whose log a copy must not replay.
+    fn may_be_on(&self, lun: &Path) -> bool {
+        match identity_at(lun) {
+            Ok(found) => found.is_some_and(|found| found.to_string() == self.volume),
+            Err(e) => {
+                tracing::warn!(
+                    event = "export",
+                    "{}; its redo logs are kept, and not used. If that is a former device of this \
+                     LUN, remove the device and export again",
+                    e.full_message()
+                );
+                true
+            }
+        }
     }
 
     fn entries(&self) -> Result<impl Iterator<Item = (String, LogLocation)> + use<>> {
@@ -156,7 +172,7 @@ mod tests {
 
     use super::*;
     use crate::lun::Access;
-    use crate::scratch::Scratch;
+    use crate::scratch::{Scratch, with_failing};
 
     const FILE: FileId = FileId { addr: BlockNo(0x1f04), birth: 10 };
 
@@ -197,5 +213,16 @@ mod tests {
         assert!(!away.exists() && there.exists());
         assert_eq!(all(&one).len(), 3);
         fs::remove_dir_all(&directory).unwrap();
+    }
+
+    /// A copy took the logs of its original while that was unreadable.
+    #[test]
+    fn an_unreadable_lun_may_be_the_original() {
+        let image = Scratch::image("original", 1 << 20);
+        let lun = Source::open(image.path(), Access::ReadOnly).unwrap();
+        let may_be_on =
+            |path| LogPaths::new(Path::new(""), VolumeId([7; 16]), &lun).may_be_on(path);
+        assert!(!may_be_on(image.path()) && !may_be_on(Path::new("/nowhere")));
+        assert!(with_failing(libc::SYS_pread64, libc::EIO, || may_be_on(image.path())));
     }
 }

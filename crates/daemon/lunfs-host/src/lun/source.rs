@@ -247,6 +247,11 @@ impl Source {
         self.ensure_no_flush_error()
     }
 
+    /// Whether an error of `open` shows that no host can use that name: it is gone, or unfit.
+    pub(crate) fn is_no_lun(error: &HostError) -> bool {
+        matches!(error.kind(), None | Some(io::ErrorKind::NotFound | io::ErrorKind::InvalidInput))
+    }
+
     /// Whether a block device may have a volatile write cache, as the kernel sees it.
     pub(crate) fn has_write_cache(&self) -> bool {
         let Ok(metadata) = self.file.metadata() else { return true };

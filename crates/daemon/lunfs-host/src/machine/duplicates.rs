@@ -20,7 +20,7 @@ use std::time::Duration;
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
 use lunfs_sys::process::{is_trusted_process, processes};
 use lunfs_sys::timeout::with_timeout;
-use lunfs_sys::{Result, boottime, ofd};
+use lunfs_sys::{HostError, Result, boottime, ofd};
 
 use crate::lun::{Access, FileKey, Source};
 use crate::machine::fence::{FenceState, liveness_byte, may_be_running};
@@ -53,7 +53,7 @@ pub enum Duplicate {
 /// Finds mounts on this machine that use the volume on `source` through another file or device.
 pub fn find_duplicate(source: &Arc<Source>) -> Result<Option<Duplicate>> {
     // The caller reports a missing volume.
-    let Some(here) = Heartbeats::of(source) else { return Ok(None) };
+    let Some(here) = Heartbeats::try_of(source)? else { return Ok(None) };
     let fence = FenceState::new(Arc::clone(source), identity(false)?);
     let started = boottime();
     loop {
@@ -67,23 +67,35 @@ pub fn find_duplicate(source: &Arc<Source>) -> Result<Option<Duplicate>> {
     }
 }
 
-/// The identity of the volume on a LUN; `None` if there is none or the read times out.
-pub(crate) fn identity_at(lun: &Path) -> Option<VolumeId> {
+/// The identity of the volume on a LUN; `None` if there is none.
+pub(crate) fn identity_at(lun: &Path) -> Result<Option<VolumeId>> {
+    let timed_out = HostError::timeout(format!("{} does not respond", lun.display()));
     let lun = lun.to_owned();
-    with_timeout(IO_TIMEOUT, move || Some(heartbeats_at(&lun)?.superblock().identity))
+    let found = with_timeout(IO_TIMEOUT, move || Some(heartbeats_at(&lun))).ok_or(timed_out)??;
+    Ok(found.map(|heartbeats| heartbeats.superblock().identity))
 }
 
-/// Returns an error message if another LUN with the same volume identity is mounted right now.
+/// Returns an error message if another LUN with the same volume identity is mounted right now, or
+/// if this one cannot be compared.
 pub(crate) fn duplicate_in_use(source: &Arc<Source>) -> Option<String> {
-    let here = Heartbeats::of(source)?;
-    let (ours, key) = (here.superblock().identity, source.file_key().ok()?);
-    let has_it = |lun: &LunInUse| identity_at(&lun.link) == Some(ours);
-    let other = luns_in_use(key).into_iter().find(has_it)?;
-    Some(format!(
-        "{} has the same volume identity, and was mounted here at the same moment; nothing was \
-         changed. Mount again for advice",
-        other.path.display()
-    ))
+    match twin_in_use(source) {
+        Ok(twin) => twin.map(|twin| {
+            format!(
+                "{} has the same volume identity, and was mounted here at the same moment; \
+                 nothing was changed. Mount again for advice",
+                twin.path.display()
+            )
+        }),
+        Err(e) => Some(format!("{}; nothing was changed: mount again", e.full_message())),
+    }
+}
+
+fn twin_in_use(source: &Arc<Source>) -> Result<Option<LunInUse>> {
+    let Some(here) = Heartbeats::try_of(source)? else { return Ok(None) };
+    let ours = Some(here.superblock().identity);
+    // The failing storage of another mount must not block this volume.
+    let has_it = |lun: &LunInUse| identity_at(&lun.link).is_ok_and(|theirs| theirs == ours);
+    Ok(luns_in_use(source.file_key()?).into_iter().find(has_it))
 }
 
 fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Duplicate>> {
@@ -136,14 +148,14 @@ impl OtherMount {
     }
 }
 
-/// Returns `None` for another volume, an ended mount, or hung storage. Hung storage must not block
-/// other volumes, and this source's slots are still checked for its host.
+/// Returns `None` for another volume, an ended mount, or storage that hangs or fails. That must not
+/// block other volumes, and this source's slots are still checked for its host.
 fn examine(lun: &LunInUse, here: &Heartbeats) -> Option<OtherMount> {
     let timing = here.superblock().timing;
     let timeout = Duration::from_millis(timing.heartbeat_ms.into()) * HEARTBEATS;
     let (lun, here) = (lun.clone(), here.clone());
     with_timeout(timeout + IO_TIMEOUT, move || {
-        let there = heartbeats_at(&lun.link)?;
+        let there = heartbeats_at(&lun.link).ok().flatten()?;
         let (ours, theirs) = (here.superblock(), there.superblock());
         if ours.volume != theirs.volume {
             return None;
@@ -156,8 +168,12 @@ fn examine(lun: &LunInUse, here: &Heartbeats) -> Option<OtherMount> {
     })
 }
 
-fn heartbeats_at(link: &Path) -> Option<Heartbeats> {
-    Heartbeats::of(&Arc::new(Source::open(link, Access::ReadOnly).ok()?))
+/// `None` if the LUN is gone or has no volume.
+fn heartbeats_at(link: &Path) -> Result<Option<Heartbeats>> {
+    match Source::open(link, Access::ReadOnly) {
+        Err(e) if Source::is_no_lun(&e) => Ok(None),
+        source => Heartbeats::try_of(&Arc::new(source?)),
+    }
 }
 
 /// Compares the slot of a host that is mounted `there`; `None` if the host has exited.
@@ -172,8 +188,14 @@ fn are_distinct_luns(
         if !ofd::held_exclusively(&**there.source(), liveness_byte(slot)).unwrap_or(true) {
             return None;
         }
-        let (before, copy, after) = (there.read(slot), here.read(slot), there.read(slot));
-        if before.is_some() && before == after {
+        let before = there.read(slot);
+        let copy = here.try_read(slot);
+        let after = there.read(slot);
+        // A failed read shows no difference.
+        if let Ok(copy) = copy
+            && before.is_some()
+            && before == after
+        {
             if before != copy {
                 return Some(true);
             }

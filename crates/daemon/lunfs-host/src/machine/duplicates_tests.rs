@@ -109,6 +109,22 @@ fn a_copy_is_known_by_the_host_of_its_original() {
     assert!(find_duplicate(&open(other.path())).unwrap().is_none());
 }
 
+/// After a failed read, a LUN passed for a copy of itself, or was mounted without any check.
+#[test]
+fn a_lun_that_cannot_be_read_is_neither_unique_nor_a_copy() {
+    let id = VolumeId(random_bytes());
+    let [original, other] = [(); 2].map(|()| volume(id, &scratch::heartbeat_of(SLOT, 1)));
+    let source = open(other.path());
+    let check = || (find_duplicate(&source).is_err(), duplicate_in_use(&source).is_some());
+    assert_eq!(scratch::with_failing(libc::SYS_pread64, libc::EIO, check), (true, true));
+
+    let there = Heartbeats::of(&open(original.path())).unwrap();
+    let here = Heartbeats::of(&source).unwrap();
+    let _lock = locked(&original);
+    other.open().set_len(0).unwrap();
+    assert_eq!(are_distinct_luns(&there, &here, SLOT, POLL_INTERVAL * 5), Some(false));
+}
+
 /// The original was remounted after it was copied. Both could then be mounted for writing with one
 /// identity.
 #[test]

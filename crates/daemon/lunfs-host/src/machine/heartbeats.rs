@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lunfs_format::{
     BLOCK, Heartbeat, HeartbeatState, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock,
 };
+use lunfs_sys::{HostError, Result};
 
 use crate::lun::Source;
 
@@ -22,8 +23,20 @@ pub(crate) struct Heartbeats {
 impl Heartbeats {
     /// Returns `None` if the source has no readable superblock.
     pub fn of(source: &Arc<Source>) -> Option<Heartbeats> {
-        let superblock = superblock(source)?;
-        Some(Heartbeats { source: Arc::clone(source), superblock })
+        Heartbeats::try_of(source).ok().flatten()
+    }
+
+    /// Returns `None` only if the source has no valid superblock.
+    pub fn try_of(source: &Arc<Source>) -> Result<Option<Heartbeats>> {
+        let found = match find_superblock(|at| source.read_blocking(at, BLOCK)) {
+            // It is too small for a volume.
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => None,
+            found => found.map_err(|e| {
+                let path = source.path().display();
+                HostError::io(format!("cannot read the superblock of {path}"), e)
+            })?,
+        };
+        Ok(found.map(|superblock| Heartbeats { source: Arc::clone(source), superblock }))
     }
 
     pub fn source(&self) -> &Arc<Source> {
@@ -36,12 +49,17 @@ impl Heartbeats {
 
     /// Reads one slot; `None` if it is unreadable or corrupt.
     pub fn read(&self, slot: SlotNo) -> Option<Heartbeat> {
+        self.try_read(slot).ok().flatten()
+    }
+
+    /// Reads one slot; `None` if it is missing or corrupt.
+    pub fn try_read(&self, slot: SlotNo) -> io::Result<Option<Heartbeat>> {
         let geometry = self.superblock.geometry();
         if slot.0 >= geometry.slot_count {
-            return None;
+            return Ok(None);
         }
-        let bytes = self.source.read_blocking(geometry.slot_offset(slot), SECTOR).ok()?;
-        Heartbeat::decode(&bytes, self.superblock.volume, slot).ok()
+        let bytes = self.source.read_blocking(geometry.slot_offset(slot), SECTOR)?;
+        Ok(Heartbeat::decode(&bytes, self.superblock.volume, slot).ok())
     }
 
     /// Reads all slots, skipping unreadable ones.

@@ -112,7 +112,10 @@ fn hosts_on_backing_file(number: u64) -> Result<Option<String>> {
     let all = loop_devices_of(&own.backing, own.backing_id, has_one_name);
     let siblings = all.iter().filter(|device| device.name != own.name).map(LoopDevice::node);
     for name in siblings.chain(image.map(|_| own.backing.clone())) {
-        let Ok(source) = Source::open(&name, Access::ReadOnly) else { continue };
+        let source = match Source::open(&name, Access::ReadOnly) {
+            Err(e) if Source::is_no_lun(&e) => continue,
+            source => source?,
+        };
         if let Some(slot) = host_on(&source)? {
             let name = name.display();
             return Ok(Some(format!("the same bytes as {name}, where a host uses slot {slot}")));
@@ -155,6 +158,7 @@ fn device_in_use(source: &Source, number: u64) -> Result<Option<String>> {
     ))
 }
 
+/// It only improves a message: a device with a holder cannot be opened exclusively either.
 fn first_name(dir: &Path) -> Option<String> {
     let entry = fs::read_dir(dir).ok()?.next()?.ok()?;
     Some(entry.file_name().to_string_lossy().into_owned())

@@ -11,7 +11,7 @@ use lunfs_needs::test_needs;
 
 use super::*;
 use crate::lun::ExclusiveOpen;
-use crate::scratch::{LoopDevice, Scratch, block_on};
+use crate::scratch::{LoopDevice, Scratch, block_on, with_failing};
 
 const SIZE: u64 = 64 << 20;
 
@@ -173,6 +173,15 @@ fn hosts_on_an_image_are_seen_from_its_loop_device() {
     // Seen from a second loop device on the same image, it is.
     let twin = LoopDevice::attach(scratch.path(), 512);
     assert!(foreign_user(twin.path()).unwrap().unwrap().contains("slot 0"));
+}
+
+/// A host on the image went unnoticed if the image could not be examined.
+#[test_needs(loop_device)]
+fn a_loop_device_whose_image_cannot_be_examined_is_not_free() {
+    let scratch = Scratch::image("beneath", SIZE);
+    let device = LoopDevice::attach(scratch.path(), 512);
+    let source = Source::open(device.path(), Access::ReadOnly).unwrap();
+    assert!(with_failing(libc::SYS_fstatfs, libc::EIO, || foreign_user_of(&source)).is_err());
 }
 
 /// `mkfs` treated the device of a mounted volume as unused.
