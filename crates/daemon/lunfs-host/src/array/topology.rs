@@ -90,6 +90,8 @@ fn is_connected(state: &str) -> bool {
 pub struct Sysfs {
     dir: PathBuf,
     instance: Option<u64>,
+    /// Read once: after a failed read, a multipath map would pass for its own only path.
+    is_map: bool,
     /// The most bytes that the kernel passes in one command.
     pub(super) transfer_max: usize,
 }
@@ -100,7 +102,7 @@ impl Sysfs {
         let dir = fs::canonicalize(&dir).unwrap_or(dir);
         let limit = attribute(&dir, "queue/max_hw_sectors_kb").and_then(|kb| kb.parse().ok());
         let transfer_max = limit.map_or(TRANSFER_MAX, |kb: usize| kb.saturating_mul(1024));
-        Sysfs { instance: instance(&dir), dir, transfer_max }
+        Sysfs { instance: instance(&dir), is_map: wwid(&dir).is_some(), dir, transfer_max }
     }
 
     /// The device with this number, or why it is not a whole LUN.
@@ -112,7 +114,7 @@ impl Sysfs {
         if device.dir.join("partition").exists() {
             return Err("it is a partition, and a reservation covers a whole LUN".into());
         }
-        if device.dir.join("dm").exists() && wwid(&device.dir).is_none() {
+        if device.dir.join("dm").exists() && !device.is_map {
             return Err("it is a device-mapper device other than a whole multipath map".into());
         }
         if is_nvme(&device.dir) {
@@ -170,7 +172,7 @@ impl Sysfs {
     }
 
     fn disks(&self) -> Vec<PathBuf> {
-        if wwid(&self.dir).is_none() {
+        if !self.is_map {
             return vec![self.dir.clone()];
         }
         let slaves = fs::read_dir(self.dir.join("slaves")).into_iter().flatten().flatten();
@@ -209,7 +211,11 @@ impl Topology for Sysfs {
     }
 
     fn is_removed(&self) -> bool {
-        instance(&self.dir) != self.instance
+        match fs::metadata(&self.dir) {
+            Ok(dir) => Some(dir.ino()) != self.instance,
+            // The host self-fences if its device is removed, so no other error counts.
+            Err(e) => e.kind() == std::io::ErrorKind::NotFound && self.instance.is_some(),
+        }
     }
 }
 
@@ -242,6 +248,7 @@ fn is_nvme(dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scratch::{with_failing, without_descriptors};
 
     #[test]
     fn a_standby_port_is_up_and_an_unavailable_one_is_not() {
@@ -258,5 +265,17 @@ mod tests {
             assert_eq!((&port.state[..], port.access), (shown, expected));
             assert_eq!(port.is_up(), ["running", "live"].contains(&shown));
         }
+    }
+
+    #[test]
+    fn a_map_that_cannot_be_examined_is_neither_removed_nor_a_path() {
+        let dir = std::env::temp_dir().join(format!("lunfs-map-sysfs-{}", std::process::id()));
+        fs::create_dir_all(dir.join("dm")).unwrap();
+        fs::write(dir.join("dm/uuid"), "mpath-1\n").unwrap();
+        let map = Sysfs::at(dir.clone());
+        let is_removed = with_failing(libc::SYS_statx, libc::ENOMEM, || map.is_removed());
+        assert_eq!((is_removed, without_descriptors(|| map.list().len())), (false, 0));
+        fs::remove_dir_all(&dir).unwrap();
+        assert!(map.is_removed());
     }
 }

@@ -1,11 +1,22 @@
 //! Attributes of block devices in sysfs.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
-/// The text of a file in sysfs.
+/// The text of a file in sysfs. `None` also if it cannot be read, so that must permit nothing.
 pub fn attribute(dir: &Path, name: &str) -> Option<String> {
-    Some(fs::read_to_string(dir.join(name)).ok()?.trim_end().to_owned())
+    try_attribute(dir, name).ok().flatten()
+}
+
+/// The text of a file in sysfs; `None` if the kernel lacks it, or its device is being removed.
+pub fn try_attribute(dir: &Path, name: &str) -> io::Result<Option<String>> {
+    match fs::read_to_string(dir.join(name)) {
+        Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ENODEV)) => {
+            Ok(None)
+        }
+        text => Ok(Some(text?.trim_end().to_owned())),
+    }
 }
 
 /// The WWID of the device with this directory, if it is a multipath map.
