@@ -148,9 +148,9 @@ impl Volume {
     }
 
     /// Whether a path below the root exists.
-    pub fn survey_path<'a>(&'a self, path: &'a str) -> Boxed<'a, bool> {
+    pub fn survey_path<'a>(&'a self, path: &'a str) -> Boxed<'a, Result<bool>> {
         let reader = Reader::new(self);
-        Box::pin(async move { reader.find(path).await.is_some() })
+        Box::pin(async move { reader.exists(path).await })
     }
 
     /// Walks the directories, breadth first.
@@ -211,17 +211,19 @@ impl Reader<'_> {
         Ok(inode.ok().filter(|inode| inode.version.birth == id.birth))
     }
 
-    async fn find(&self, path: &str) -> Option<FileId> {
+    async fn exists(&self, path: &str) -> Result<bool> {
         let mut id = self.volume.root();
         for name in path.split('/') {
-            let inode = self.inode(id).await.filter(|it| it.kind == FileKind::Directory)?;
-            let Content::Tree(tree) = inode.content else { return None };
+            let inode = self.try_inode(id).await?.filter(|it| it.kind == FileKind::Directory);
+            let Some(Content::Tree(tree)) = inode.map(|it| it.content) else { return Ok(false) };
             let key = self.volume.dirs.key(name.as_bytes());
-            let value = tree::get(&Nodes(self, id.addr), &tree, &key).await.ok()??;
-            let entry = EntryValue::decode(&value).ok()?;
+            let Some(value) = tree::get(&Nodes(self, id.addr), &tree, &key).await? else {
+                return Ok(false);
+            };
+            let entry = EntryValue::decode(&value).map_err(|e| Error::corrupt(id.addr, &e))?;
             id = FileId { addr: entry.addr, birth: entry.birth };
         }
-        Some(id)
+        Ok(true)
     }
 
     async fn scan(&self, id: FileId, tree: &Tree, after: Option<&[u8]>, max: usize) -> Vec<Entry> {

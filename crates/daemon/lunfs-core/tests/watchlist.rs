@@ -54,3 +54,21 @@ fn a_chain_is_long_by_its_snapshots_or_by_those_of_its_original() {
     block_on(&time, mkfs(&env));
     block_on(&time, on_two_hosts(&env, scenario));
 }
+
+/// While the directory of HA was unreadable, `status` showed a volume without workloads.
+#[test]
+fn a_path_that_cannot_be_read_is_not_missing() {
+    let (env, time, lun) = env_with_lun(256 << 20);
+    let scenario = async |a: &Rc<Volume>, b: &Rc<Volume>| {
+        let dir = a.dirs.create(a.root(), b"ha", directory()).await.expect("mkdir").id;
+        sleep(&env, 10_000).await;
+        assert_eq!(b.survey_path("ha").await, Ok(true));
+        assert_eq!(b.survey_path("ha/table").await, Ok(false));
+        let inode = dir.addr.plus(1).offset();
+        lun.set_rule(move |request| request.covers(inode).then_some(Fault::Fail));
+        assert!(b.survey_path("ha/table").await.is_err());
+        lun.set_rule(|_| None);
+    };
+    block_on(&time, mkfs(&env));
+    block_on(&time, on_two_hosts(&env, scenario));
+}

@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use lunfs_api::ha::{Agent, Problem, Summary};
+use lunfs_core::Kind;
 use lunfs_core::env::Instant;
 use lunfs_sys::boottime;
 use tokio::sync::Notify;
@@ -83,7 +84,12 @@ impl Server {
             let (reading, point) = (&server.workloads, server.mount.point.clone());
             let mut summary = None;
             // Without a lock: watching a volume without HA must disturb no other host.
-            if server.volume.survey_path(TABLE).await {
+            let may_have_table = match server.volume.survey_path(TABLE).await {
+                Ok(exists) => exists,
+                // The status of a mount that has stopped or is closing says so itself.
+                Err(e) => !matches!(e.kind, Kind::Stopped | Kind::TooLarge),
+            };
+            if may_have_table {
                 reading.summary.replace(Some(unreadable("the volume answers slowly")));
                 summary = spawn_blocking(move || ask_program(&point)).await.ok();
             }
