@@ -139,9 +139,18 @@ impl Server {
         size: u64,
     ) -> Outcome<Option<ResizedDisk>> {
         let disk = self.find_disk(path).await?;
-        if ensure_raw(&self.volume, disk.id).await.is_err_and(|e| e.kind == Kind::Invalid) {
-            let why = "it holds an image that is not raw; nothing was done: use `qemu-img resize`";
-            return Err(self.with_context(path, Error::new(Kind::Invalid, why)).into());
+        match ensure_raw(&self.volume, disk.id).await {
+            Err(e) if e.kind == Kind::Invalid => {
+                let why =
+                    "it holds an image that is not raw; nothing was done: use `qemu-img resize`";
+                return Err(self.with_context(path, Error::new(Kind::Invalid, why)).into());
+            }
+            // Shrinking would destroy an image whose header cannot be read now.
+            Err(e) if e.kind == Kind::Io && size < disk.size => {
+                return Err(self.with_context(path, e).into());
+            }
+            // A disk that another host uses cannot be read here, but may be resized.
+            _ => {}
         }
         let is_resized = self.volume.disks.resize_disk_from(disk.id, from, size).await;
         let is_resized = is_resized.map_err(|e| self.with_context(path, e))?;

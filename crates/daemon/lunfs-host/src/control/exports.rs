@@ -15,7 +15,13 @@ use super::server::Server;
 use crate::export::{ExportOptions, ExportSelector, holders};
 
 impl Server {
-    pub(super) async fn export(&self, order: ExportOptions) -> Outcome<NewExport> {
+    /// `mount_id` is the mount through which the caller has named the file.
+    pub(super) async fn export(
+        &self,
+        mut order: ExportOptions,
+        mount_id: Option<u64>,
+    ) -> Outcome<NewExport> {
+        order.through = mount_with(mount_id, self.mount.device)?;
         let file = self.find_regular(&order.path).await?;
         match order.snapshot.as_deref() {
             None => self.admit(&order.path, file, Operation::Export).await?,
@@ -31,12 +37,6 @@ impl Server {
             self.find_disk(&order.path).await?;
         }
         Ok(self.exports.start(file, order).await?)
-    }
-
-    /// The mount of this volume with that ID, unless it is in another namespace.
-    pub(super) fn mount_with(&self, id: Option<u64>) -> Option<Mount> {
-        let mut mounts = mount_table::mounts().ok()?.into_iter();
-        mounts.find(|mount| Some(mount.id) == id && mount.device == self.mount.device)
     }
 
     pub(super) async fn listen_again(&self, socket: &str) -> Outcome<Done> {
@@ -89,4 +89,21 @@ impl Server {
     }
 }
 
+/// The mount of the volume on `device` with that ID, unless it is in another namespace.
+fn mount_with(id: Option<u64>, device: (u32, u32)) -> Outcome<Option<Mount>> {
+    let Some(id) = id else { return Ok(None) };
+    Ok(mount_table::mounts()?.into_iter().find(|mount| mount.id == id && mount.device == device))
+}
+
 const NOT_EXPORTED: &str = "this is not exported";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The export then went on writing after its bind mount had become read-only.
+    #[test]
+    fn an_unreadable_mount_table_is_not_an_empty_one() {
+        assert!(crate::scratch::without_descriptors(|| mount_with(Some(1), (0, 0)).is_err()));
+    }
+}

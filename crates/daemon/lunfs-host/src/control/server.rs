@@ -432,9 +432,9 @@ impl Server {
                     tpm,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
-                    through: self.mount_with(mount_id),
+                    through: None,
                 };
-                respond::<request::Export>(self.export(order).await)
+                respond::<request::Export>(self.export(order, mount_id).await)
             }
             Request::StartCreate { path, size, provisioning, offload } => {
                 respond::<request::StartCreate>(

@@ -28,13 +28,13 @@ pub async fn other_writable_exports(
     volume: &Volume,
     file: FileId,
     own: &[Option<u64>],
-) -> Option<String> {
-    let mut locks = volume.file_locks.range_locks(file).await.ok()?;
+) -> Result<Option<String>> {
+    let mut locks = volume.file_locks.range_locks(file).await?;
     locks.retain(|lock| {
         let number = writable_export(lock);
         number.is_some() && !(lock.lock_owner.host == volume.me() && own.contains(&number))
     });
-    if locks.is_empty() { None } else { Some(holders(volume, &locks).await) }
+    Ok(if locks.is_empty() { None } else { Some(holders(volume, &locks).await) })
 }
 
 /// Locks an image for an export, until `unlock_image`.

@@ -97,7 +97,11 @@ impl Exports {
         saved: &SavedExport,
     ) -> Result<Rc<FileState>> {
         let (keeper, volume) = self.keeper_and_mount()?;
-        let is_shared = self.volume.files.get_xattr(file.id, SHARED_XATTR).await.is_ok();
+        let is_shared = match self.volume.files.get_xattr(file.id, SHARED_XATTR).await {
+            Ok(_) => true,
+            Err(e) if e.kind == lunfs_core::Kind::NoAttribute => false,
+            Err(e) => return Err(HostError::new(e.what)),
+        };
         if options.managed && is_shared && !options.shared {
             return Err(use_the_mount("it is a shared disk, and the export is not"));
         }

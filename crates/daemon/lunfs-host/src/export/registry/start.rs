@@ -193,14 +193,17 @@ impl Exports {
     async fn warn_of_other_writers(&self, export: &Export, file: &ExportedFile) -> Option<String> {
         file.writer_lock()?;
         let own = [Some(export.number), self.held.number_of(file.id)];
-        let others = locks::other_writable_exports(&self.volume, file.id, &own).await?;
+        let is_exported = match locks::other_writable_exports(&self.volume, file.id, &own).await {
+            Ok(others) => format!("is also exported for writing by {}", others?),
+            Err(e) => format!("may also be exported for writing, as its locks are unknown ({e})"),
+        };
         let effect = match file.is_disk {
             true => "while one has a client, those of the others wait or are refused",
             false => "nothing keeps two VMs from destroying it, unless both use vhost-user-blk",
         };
         let warning = format!(
-            "{} is also exported for writing by {others}: {effect}. Use --read-only for readers, \
-             and --shared for clients that are designed to share a disk",
+            "{} {is_exported}: {effect}. Use --read-only for readers, and \
+             --shared for clients that are designed to share a disk",
             export.path
         );
         tracing::warn!(event = "export", "{warning}");
