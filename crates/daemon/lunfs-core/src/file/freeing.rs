@@ -156,7 +156,7 @@ impl Files {
         inode.blocks.saturating_add(top).saturating_add(INODE_BLOCKS)
     }
 
-    /// The inode as it is cached, or else as it was checkpointed.
+    /// The inode as it is cached, or else as it was checkpointed. `None` only lowers an estimate.
     async fn inode_hint(&self, id: FileId, reads: &mut u32) -> Option<Rc<Inode>> {
         if self.locks.is_held(id.into()) {
             return Some(self.store.cached_inode_ref(id.addr));

@@ -49,7 +49,8 @@ const SCAN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves the group, if it exists. A failure is only logged: root can still control the mount.
 pub(super) fn start(server: &Rc<Server>) -> Option<Listening> {
-    // Not through NSS: a directory server that hangs would stop this thread's heartbeats.
+    // Not through NSS: a directory server that hangs would stop this thread's heartbeats. If the
+    // file cannot be read, only root gets access.
     let groups = std::fs::read("/etc/group").ok()?;
     let gid = gid_in(&String::from_utf8_lossy(&groups))?;
     let path = group_socket(server.mount.device);

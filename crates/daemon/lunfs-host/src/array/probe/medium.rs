@@ -83,7 +83,7 @@ impl Trial<'_> {
     }
 
     /// An UNMAP of the whole units around the scratch block, if they hold nothing else. An array
-    /// may ignore a part of a unit, or get it wrong.
+    /// may ignore a part of a unit, or get it wrong. Units that cannot be read may hold data.
     pub fn harmless_unmap(&self) -> Option<Command> {
         let (scratch, size) = (self.array.scratch(), self.array.block_size());
         let granularity = self.provisioning.granularity.filter(|_| self.provisioning.is_aligned)?;
