@@ -229,3 +229,22 @@ fn a_host_that_loses_a_claim_leaves_the_key_of_the_winner_alone() {
         assert_eq!(san.listed(winner.key()), 2);
     });
 }
+
+/// The survivor went on with the other keys, and preempted a paused host although it fenced none.
+#[test]
+fn a_host_that_returns_before_its_claim_ends_the_removal_of_other_keys() {
+    with_san(async |san| {
+        san.assurances.set(LIO);
+        let _survivor = san.host(1).await;
+        let bystander = san.host(2).await;
+        let victim = san.host(3).await;
+        bystander.is_paused.set(true);
+        san.edit(1, |slot| slot.timing.claim_ms = 60_000);
+        victim.is_paused.set(true);
+        san.until(5000..9000, &|| san.listed(victim.key()) == 0).await;
+        victim.is_paused.set(false);
+        san.until(0..2000, &|| san.listed(victim.key()) == 2).await;
+        san.sleep(10_000).await;
+        assert_eq!(san.listed(bystander.key()), 2);
+    });
+}

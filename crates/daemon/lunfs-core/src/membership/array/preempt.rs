@@ -28,7 +28,8 @@ const SWEEP_AFTER_FENCE: Duration = Duration::from_secs(120);
 pub(super) enum Removal {
     /// Its fence depends on that.
     Fence,
-    /// To begin the wait for its late writes before a claim, which another host may win.
+    /// To begin the wait for its late writes before a claim. Another host may win that, or the
+    /// victim may return.
     Early,
 }
 
@@ -150,9 +151,8 @@ impl Membership {
                 // Another host has broken the same cycle of claims, and confirmed this fence.
                 break;
             }
-            let claimer = self.last_seen(victim.slot).and_then(|now| now.claimer);
-            if removal == Removal::Early && claimer.is_some() && claimer != victim.claimer {
-                // The fence is that host's now, and must not cost it its own key.
+            if removal == Removal::Early && self.last_seen(victim.slot).as_ref() != Some(victim) {
+                // No claim of this image can succeed any more, so no host need lose its key for it.
                 break;
             }
             for key in keys.clone() {
