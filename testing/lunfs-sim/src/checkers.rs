@@ -179,6 +179,12 @@ impl Checkers {
         self.leases.holder(owner).is_some()
     }
 
+    /// Whether a claimer has confirmed the fence of a process on an array, and begun its replay.
+    pub fn is_in_recovery(&self, owner: Owner) -> bool {
+        let host = self.leases.holder(owner);
+        self.fencing.get().zip(host).is_some_and(|(fencing, host)| fencing.is_in_recovery(host))
+    }
+
     /// Whether the intent record of a process names a sector.
     pub fn is_changing(&self, owner: Owner) -> bool {
         self.intents.is_busy(owner)

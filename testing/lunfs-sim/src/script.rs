@@ -56,11 +56,11 @@ impl Sim {
         Sim::prepared(name, seed, |_| ())
     }
 
-    /// The same on an array that aborts nothing, with a machine of two paths for each host.
-    pub fn on_array(name: &str, seed: u64, locking: Locking) -> Sim {
+    /// The same on an array, with a machine of two paths for each host.
+    pub fn on_array(name: &str, seed: u64, locking: Locking, aborts: Aborts) -> Sim {
         Sim::prepared(name, seed, |world| {
             world.use_array(&[2; HOSTS_MAX], locking == Locking::Intents);
-            world.lun.set_aborts(Aborts::Never);
+            world.lun.set_aborts(aborts);
         })
     }
 

@@ -1,7 +1,12 @@
 //! A paused host loses its slot and can no longer write.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
+use lunfs_format::Locking;
+use lunfs_sim::lun::array::Aborts;
 use lunfs_sim::lun::faults::{MILLISECOND, SECOND};
-use lunfs_sim::script::Sim;
+use lunfs_sim::script::{Host, Sim};
 
 /// The host is paused between the lease check and the device (SIGSTOP, page fault, hypervisor). Its
 /// write must not land once another host owns the file.
@@ -63,5 +68,44 @@ fn a_common_stall_fences_no_host() {
         assert_eq!(sim.read(host, file, 0..8192), vec![1; 8192]);
     }
     sim.run_for(100 * MILLISECOND);
+    sim.check();
+}
+
+/// The heir of a claim cannot know that the fence was confirmed, and has seen no heartbeat of the
+/// paused host. The checkers took the fence for over, since the first claimer had begun its replay.
+#[test]
+fn an_inherited_fence_preempts_a_paused_host_which_then_continues() {
+    let name = "an_inherited_fence_preempts_a_paused_host_which_then_continues";
+    let sim = Sim::on_array(name, 1, Locking::CompareAndWrite, Aborts::Instant);
+    let [victim, first, heir] = sim.hosts();
+    let owner = |host: Host| sim.world.running(host.0).expect("it runs");
+    let file = sim.create(victim, "disk");
+    sim.write(victim, file, 0, &[1; 8192]);
+    sim.sync(victim, file);
+    sim.run_for(5 * SECOND);
+    let fenced = owner(victim);
+    sim.start(first, async |volume| volume.fence_host("host0").await);
+    sim.crash(victim);
+    sim.run_until(|sim| sim.world.checkers.is_in_recovery(fenced));
+    sim.crash(first);
+
+    // Without proof, the heir waits for late writes, and does not monitor other hosts meanwhile.
+    let has_claimed = Rc::new(Cell::new(false));
+    let noted = Rc::clone(&has_claimed);
+    sim.world.checkers.on_claim(move |_| noted.set(true));
+    sim.run_until(|_| has_claimed.get());
+    sim.world.lun.lose_reservations();
+    sim.run_for(5 * SECOND);
+    let paused = Host(3);
+    sim.begin(paused);
+    let key = sim.volume(paused).key().expect("it is registered");
+    sim.pause(paused, 45 * SECOND);
+
+    sim.run_until(|sim| !sim.world.lun.reservation_status().keys.contains(&key));
+    assert_eq!(sim.volume(heir).counters().takeovers, 1, "only the first claimer is recovered");
+    sim.run_for(120 * SECOND);
+    assert_eq!(sim.read(paused, file, 0..8192), [1; 8192]);
+    sim.write(paused, file, 0, &[2; 8192]);
+    assert_eq!(sim.read(heir, file, 0..8192), [2; 8192]);
     sim.check();
 }

@@ -1,7 +1,7 @@
 //! A crash delays the other hosts and has no other effect on them.
 
 use lunfs_format::{BOARD_START, HEARTBEAT_START, INTENTS_START, Locking};
-use lunfs_sim::lun::array::StuckWrite;
+use lunfs_sim::lun::array::{Aborts, StuckWrite};
 use lunfs_sim::lun::faults::SECOND;
 use lunfs_sim::script::Sim;
 
@@ -62,7 +62,7 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
 #[test]
 fn a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing() {
     let name = "a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing";
-    let sim = Sim::on_array(name, 1, Locking::CompareAndWrite);
+    let sim = Sim::on_array(name, 1, Locking::CompareAndWrite, Aborts::Never);
     let [writer, other, third] = sim.hosts();
     let file = sim.create(writer, "disk");
     sim.write(writer, file, 0, &[1; 8192]);
@@ -90,7 +90,7 @@ fn a_hint_that_lands_after_the_recovery_of_its_host_harms_nothing() {
 #[test]
 fn a_claim_that_a_dead_host_has_announced_is_completed_by_another() {
     let name = "a_claim_that_a_dead_host_has_announced_is_completed_by_another";
-    let sim = Sim::on_array(name, 1, Locking::Intents);
+    let sim = Sim::on_array(name, 1, Locking::Intents, Aborts::Never);
     let [victim, claimer, third] = sim.hosts();
     let file = sim.create(victim, "disk");
     sim.write(victim, file, 0, &[1; 8192]);

@@ -9,7 +9,7 @@
 //! | any write | no REGISTER may still execute, and the slot was read after the last one |
 //! | heartbeat without a lease | slot and keys were read within the last lease period |
 //! | claim of a running host | it has had a fault, an order names it, or a claimer has blocked it |
-//! | PREEMPT AND ABORT | the key is not that of a host which has long run without a stall |
+//! | PREEMPT AND ABORT of a running host | it has had a fault, and blocks a change or meets a fence |
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
 //! | a write of an offline tool lands | its reservation still excludes all hosts |
@@ -37,6 +37,8 @@ use crate::world::World;
 
 /// A key that has been in its slot for this long cannot be mistaken for a stray one.
 const ESTABLISHED: u64 = 10 * SECOND;
+/// A host acts on its last read of the slots for this long.
+const NOTICE: u64 = SECOND;
 
 /// What one process has done.
 #[derive(Default)]
@@ -62,12 +64,21 @@ struct Incarnation {
     is_running: bool,
     /// The time of the first claim.
     claimed_at: Option<u64>,
+    /// As its slot says.
+    claimer: Option<Holder>,
+    /// Until then, a host may be removing keys for its fence.
+    fence_until: u64,
     is_in_recovery: bool,
     /// When the intent record of each other process has last announced a claim of it.
     announced_claims: BTreeMap<Owner, u64>,
 }
 
 impl Incarnation {
+    /// Its fence is confirmed, or it has shown that it needs none.
+    fn end_fence(&mut self, now: u64) {
+        self.fence_until = self.fence_until.min(now + NOTICE);
+    }
+
     /// Whether its recovery must wait for a write of its process. An opening or a hint is harmless,
     /// and a position that the process had under an earlier key stays open (R35).
     fn answers_for(&self, at: u64, layout: &Layout) -> bool {
@@ -170,6 +181,7 @@ impl Fencing {
         self.claims.borrow_mut().retain(|(_, claimed, _)| *claimed != victim);
         let mut incarnations = self.incarnations.borrow_mut();
         let Some(incarnation) = incarnations.get_mut(&victim) else { return Ok(()) };
+        incarnation.end_fence(world.executor.now());
         let owner = incarnation.owner;
         // A process may have abandoned this slot and run in another.
         let is_its_last = world.checkers.leases.holder(owner) == Some(victim);
@@ -284,12 +296,19 @@ impl Fencing {
             heartbeat_at: landing.time,
             is_running: true,
             claimed_at: None,
+            claimer: None,
+            fence_until: 0,
             is_in_recovery: false,
             announced_claims: BTreeMap::new(),
         });
         let is_running = matches!(after.state, HeartbeatState::Joining | HeartbeatState::Live);
         it.registrations = after.tag().registrations;
         let was_running = std::mem::replace(&mut it.is_running, is_running);
+        it.claimer = after.claimer;
+        match after.state {
+            HeartbeatState::Claimed | HeartbeatState::Dead => it.fence_until = u64::MAX,
+            _ => it.end_fence(landing.time),
+        }
         match after.state {
             _ if is_running => it.heartbeat_at = landing.time,
             HeartbeatState::Claimed => {
@@ -340,6 +359,7 @@ impl Fencing {
             CommandEvent::Registered if world.checkers.has_slot(owner) => {
                 let has_left = world.checkers.leases.has_left(owner);
                 conduct.registered_after = Some(conduct.last_request).filter(|_| !has_left);
+                self.note_return(&world, owner);
             }
             CommandEvent::Registered => {}
             CommandEvent::StatusRead(at, own) => {
@@ -351,6 +371,30 @@ impl Fencing {
             CommandEvent::ReservationEnded => return Err("R17: a host ends the reservation".into()),
         }
         Ok(())
+    }
+
+    /// Other hosts learn only from its next heartbeat that a host has registered again.
+    fn note_return(&self, world: &World, owner: Owner) {
+        let mut incarnations = self.incarnations.borrow_mut();
+        let current = world.checkers.leases.holder(owner).and_then(|me| incarnations.get_mut(&me));
+        if let Some(host) = current.filter(|host| host.is_running) {
+            host.fence_until = u64::MAX;
+        }
+    }
+
+    /// Whether a fence may be removing keys. It begins before the claim where no preemption is
+    /// proof, and anew with each claimer: no slot shows that an earlier one has confirmed it.
+    fn is_fencing(&self, world: &World) -> bool {
+        let incarnations = self.incarnations.borrow();
+        let listed = world.lun.reservation_status().keys;
+        let has_ended = |claimer| incarnations.get(&claimer).is_none_or(|it| !it.is_running);
+        let needs_fence = |host: &Incarnation| {
+            let registrations = listed.iter().filter(|key| Some(**key) == host.key).count();
+            let is_short = host.is_running && registrations < host.registrations;
+            let is_inheritable = host.claimer.is_some_and(has_ended);
+            is_short || is_inheritable || world.executor.now() < host.fence_until
+        };
+        world.lun.abort_kind() == Aborts::Never || incarnations.values().any(needs_fence)
     }
 
     /// Without a claim, the victim would register again.
@@ -369,15 +413,7 @@ impl Fencing {
         let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
         let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
         // The fence of another host spares only those that show that they are alive.
-        // Where no preemption is proof, a fence begins before the claim.
-        let listed = world.lun.reservation_status().keys;
-        let is_short = |it: &Incarnation| {
-            listed.iter().filter(|key| Some(**key) == it.key).count() < it.registrations
-        };
-        let is_fencing = world.lun.abort_kind() == Aborts::Never
-            || incarnations.values().any(|it| !it.is_in_recovery && is_short(it))
-            || incarnations.values().any(|it| it.claimed_at.is_some() && !it.is_in_recovery);
-        let is_spared = !is_fencing || is_healthy(world, victim, it.joined_at);
+        let is_spared = !self.is_fencing(world) || is_healthy(world, victim, it.joined_at);
         let recently = world.executor.now().saturating_sub(ESTABLISHED);
         let may_block =
             world.checkers.intents.is_busy(victim) || world.lun.is_troubled(victim, recently);
