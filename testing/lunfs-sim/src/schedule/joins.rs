@@ -36,14 +36,16 @@ pub enum JoinEvent {
     StuckHint,
     /// Two hosts begin to fence a third, and the one that wins the claim is paused in its replay.
     RivalClaimers,
+    /// A claimer dies in its replay, and the next one repeats the fence beside a paused host.
+    InheritedFence,
 }
 
 impl Parameters {
     /// The same short run on an array, with little work and many changes of hosts.
     pub(super) fn with_joins(mut self) -> Parameters {
         use JoinEvent::{
-            BootTogether, RivalClaimers, StuckHint, StuckJoin, StuckLeave, ToolAfterTool,
-            ToolOverClaim,
+            BootTogether, InheritedFence, RivalClaimers, StuckHint, StuckJoin, StuckLeave,
+            ToolAfterTool, ToolOverClaim,
         };
         let rng = SeededRng::stream(self.world.seed, "joins");
         let array = self.array.as_mut().expect("the run is on an array");
@@ -61,6 +63,7 @@ impl Parameters {
         match rng.below(10) {
             0 => self.aim_only_at(StuckHint, Aborts::Never),
             1 | 2 => self.aim_only_at(RivalClaimers, Aborts::Instant),
+            3 => self.aim_only_at(InheritedFence, Aborts::Instant),
             _ => {}
         }
         self.pace.think = self.pace.think.max(SECOND / 2);
@@ -97,6 +100,7 @@ impl Run<'_> {
             }
             JoinEvent::StuckHint => self.stick_hint(victim),
             JoinEvent::RivalClaimers => self.pause_winning_claimer(victim, rng),
+            JoinEvent::InheritedFence => self.pause_beside_inherited_fence(victim, rng),
             JoinEvent::BootTogether => self.boot_together(rng),
             JoinEvent::ToolOverClaim => self.run_tool_over_claim(victim, rng, supervision),
             JoinEvent::ToolAfterTool => self.run_tool_after_tool(victim, rng, supervision),
@@ -166,6 +170,27 @@ impl Run<'_> {
         let pause = move || inside.pause(second, 20 * SECOND);
         world.lun.arm(second, 1, Some(Request::Write), pause);
         self.run_for(10 * SECOND, || false);
+    }
+
+    /// The heir waits for the late writes of the first claimer, which keeps it from its monitor. So
+    /// it sees no heartbeat of a host that joins meanwhile.
+    fn pause_beside_inherited_fence(&self, victim: Owner, rng: &SeededRng) {
+        let world = &self.world;
+        let is_mounted = |owner: &Owner| world.host_process(*owner).volume.borrow().is_some();
+        self.run_for(4 * SECOND + rng.below(SECOND), || false);
+        crash(world, victim);
+        let Some(first) = self.next_claimer() else { return };
+        self.run_for(10 * SECOND, || world.checkers.is_in_recovery(victim));
+        crash(world, first);
+        let Some(heir) = self.next_claimer() else { return };
+        disturb_keys(world, ArrayEvent::ReservationsLost, heir);
+        self.run_for(rng.between(5, 20) * SECOND, || false);
+        let Some(other) = world.alive().into_iter().find(|owner| *owner != heir) else { return };
+        crash(world, other);
+        let Some(newcomer) = self.successor(other) else { return };
+        self.run_for(15 * SECOND, || is_mounted(&newcomer));
+        world.pause(newcomer, 45 * SECOND);
+        self.run_for(45 * SECOND, || false);
     }
 
     fn stick_join(&self, victim: Owner, rng: &SeededRng) {
