@@ -159,6 +159,7 @@ impl Disks {
     /// Links the children to the removed layer's backing layer.
     fn remove_lower(&self, tx: &mut Transaction<'_>, removal: &Removal) {
         let old = self.inodes.current_ref(removal.gone).layer;
+        assert_eq!(old.names, 0, "a disk or snapshot keeps its layer");
         for child in &removal.children {
             let mut above = self.inodes.current(*child);
             above.layer.below = old.below;
@@ -186,6 +187,7 @@ impl Disks {
         lower: FileId,
         owner: Option<&Owner>,
     ) -> Result<bool> {
+        self.assert_mergeable(removal.gone, lower);
         let (old, mut inode) = (self.inodes.current(removal.gone), self.inodes.current(lower));
         let (below, visible, depth) = (inode.layer.below, inode.layer.visible, inode.layer.depth);
         inode.layer = Layer { below, visible, depth, ..old.layer };
@@ -213,6 +215,7 @@ impl Disks {
         upper: FileId,
         lower: FileId,
     ) -> Result<bool> {
+        self.locks.assert_guarded(owner.disk);
         let mut disk = self.inodes.current(owner.disk);
         if let Some(name) = &owner.snapshot {
             let found = self.find_snapshot(owner.disk, name).await?;
@@ -240,21 +243,19 @@ impl Disks {
         readers: &Readers,
         removal: &Removal,
     ) -> Result<Inode> {
-        removal
-            .children
-            .iter()
-            .chain(&removal.parent)
-            .chain([&removal.gone])
-            .for_each(|id| self.locks.assert_guarded(*id));
-        assert!(self.is_empty(removal.gone), "a layer with entries leaves the tree");
+        let changed: Vec<FileId> =
+            removal.children.iter().copied().chain(removal.parent).chain([removal.gone]).collect();
+        self.assert_excluded(readers, &changed);
+        assert!(self.is_empty(removal.gone), "only an empty layer leaves the tree");
         let inode = self.inodes.current(removal.gone);
+        let children = inode.layer.children as usize;
+        assert_eq!(removal.children.len(), children, "no child is left on a removed layer");
+        assert!(children <= CHILDREN_MAX, "one transaction relinks all children");
         let layer = Layer { frozen: inode.layer.frozen, ..Layer::default() };
         let emptied = Inode { layer, ..inode };
         tx.put_inode(removal.gone.addr, emptied.clone());
         tx.list_orphan(Orphan::File(removal.gone));
         tx.finish().await?;
-        let changed: Vec<FileId> =
-            removal.children.iter().copied().chain(removal.parent).chain([removal.gone]).collect();
         self.note_merged(readers, &changed);
         Ok(emptied)
     }

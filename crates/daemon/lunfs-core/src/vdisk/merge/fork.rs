@@ -62,6 +62,7 @@ impl Hidden {
 /// What is left of an entry of which only the blocks `needed` can be read.
 fn reduced(masks: Masks, needed: u64, may_split: bool) -> Masks {
     let (hidden, zeroes) = (masks.hidden(needed, may_split), masks.zeroes & needed & !masks.valid);
+    assert_eq!(hidden & needed & masks.valid, 0, "a block that a branch reads is not freed");
     let allocated = masks.allocated & !hidden;
     let zeroes = if allocated == 0 && zeroes == 0 { 0 } else { masks.zeroes };
     Masks { allocated, valid: masks.valid & !hidden, zeroes }
@@ -145,6 +146,7 @@ impl Disks {
         fork: FileId,
         extents: Range<u64>,
     ) -> Result<Vec<Rewrite>> {
+        self.locks.assert_guarded(fork);
         let mut changed = Vec::new();
         let note = |index, old, new| changed.extend((new != old).then_some((index, new)));
         self.each_entry(family, fork, extents, true, note).await?;

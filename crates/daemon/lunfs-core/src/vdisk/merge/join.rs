@@ -59,6 +59,7 @@ pub(super) fn joined(upper: &MapEntry, lower: &MapEntry, rules: JoinRules) -> Jo
     let mut entry = MapEntry { runs: kept.runs.clone(), mask: upper.mask | visible, zeroes };
     other.parts(!shared).for_each(|run| entry.add_run(run));
     freed.extend(other.parts(shared));
+    assert_eq!(entry.mask & !entry.allocated(), 0, "a block that can be read stays allocated");
     let copies = other.parts(others & shared).flat_map(|source| {
         kept.parts(source.mask()).map(move |MapRun { first, len, start: to }| BlockCopy {
             from: source.start.plus(first - source.first),

@@ -87,7 +87,7 @@ impl Disks {
             self.mark_altered(*disk, patch.at..patch.at + patch.data.len() as u64).await?;
         }
         self.note_merged(&readers, &[layer]);
-        self.replace_entry(layer, patch.at / EXTENT, space).await?;
+        self.replace_entry(&readers, layer, patch.at / EXTENT, space).await?;
         self.end_mend(&readers, exclusion, layer, patch.at / EXTENT).await?;
         let family = readers.family().expect("an exclusion has its proof");
         let above = family.above(layer, |_| true);
@@ -97,6 +97,7 @@ impl Disks {
 
     /// The caller holds the guard of the disk.
     async fn target_of(&self, patch: Patch<'_>) -> Result<Snapshot> {
+        self.locks.assert_guarded(patch.disk);
         self.chains.top_of(patch.disk)?;
         let found = self.find_snapshot(patch.disk, patch.snapshot).await?;
         let found = found.filter(|it| FileId::from(it.origin) == patch.origin);
@@ -113,6 +114,7 @@ impl Disks {
 
     /// Zeroes need no space.
     async fn stage_patch(&self, data: &[u8]) -> Result<Option<Reservation>> {
+        assert!((1..=EXTENT).contains(&(data.len() as u64)), "a patch replaces one extent");
         if is_blank(data) {
             return Ok(None);
         }
@@ -127,6 +129,7 @@ impl Disks {
 
     /// The caller holds the guard, and has written the disk back.
     async fn mark_altered(&self, disk: FileId, range: Range<u64>) -> Result<()> {
+        self.locks.assert_guarded(disk);
         let newest = self.held_snapshots(disk).await?.iter().map(|it| it.created).max();
         let Some(until) = newest else { return Ok(()) };
         let mut altered = self.altered(disk).await?;
@@ -134,14 +137,14 @@ impl Disks {
         self.files.replace_xattr_held(disk, Altered::NAME, Some(&altered.encode())).await
     }
 
-    /// The caller has excluded the readers of the layer.
     async fn replace_entry(
         &self,
+        readers: &Readers,
         id: FileId,
         index: u64,
         space: Option<Reservation>,
     ) -> Result<()> {
-        self.locks.assert_guarded(id);
+        self.assert_excluded(readers, &[id]);
         let mut inode = self.inodes.current(id);
         let entry = match &space {
             Some(space) => MapEntry::with_run(space.start, space.len, mask_of(0..space.len)),

@@ -130,6 +130,15 @@ impl Disks {
         Ok(readers.proof.insert(proof))
     }
 
+    /// Panics unless the maps of `layers` may change: one of them is proven to have no other
+    /// readers than these, and all are guarded.
+    pub(super) fn assert_excluded(&self, readers: &Readers, layers: &[FileId]) {
+        let proven = readers.proof.as_ref().and_then(|proof| proof.proven);
+        let is_proven = proven.is_some_and(|layer| layers.contains(&layer));
+        assert!(is_proven, "a layer changes only once all its readers are known");
+        readers.disks.iter().chain(layers).for_each(|id| self.locks.assert_guarded(*id));
+    }
+
     /// Ends an exclusion, and returns the locks of disks that other hosts use.
     pub(super) async fn readmit_readers(
         &self,

@@ -50,6 +50,14 @@ pub(super) struct Rewrite {
     pub freed: Vec<MapRun>,
 }
 
+impl Rewrite {
+    fn assert_balanced(&self) {
+        let freed: u64 = self.freed.iter().map(|run| run.len).sum();
+        let before: u64 = self.old_blocks.iter().sum();
+        assert_eq!(self.entry.blocks() + freed, before, "R12: each block is either kept or freed");
+    }
+}
+
 impl Disks {
     /// Moves a batch of entries, or completes the merge if none is left.
     pub(super) async fn merge_step(&self, merge: &mut Merge<'_>) -> Result<MergeProgress> {
@@ -77,6 +85,12 @@ impl Disks {
         above.names + above.children > 0
             && above.below == Some(lower.into())
             && (below.frozen, below.names, below.only_child()) == (true, 0, Some(upper.into()))
+    }
+
+    /// Panics unless entries may pass between two layers. The caller holds their guards.
+    pub(super) fn assert_mergeable(&self, upper: FileId, lower: FileId) {
+        assert!(self.is_pair(upper, lower), "only an unnamed layer merges, with its only child");
+        assert!(self.sizes_match(upper, lower), "an entry means the same in both layers");
     }
 
     /// Like `is_pair`, and no other host writes the upper layer. Its readers are excluded.
@@ -113,7 +127,7 @@ impl Disks {
         if !is_top(upper) && self.sizes_match(upper, lower) {
             let (_, copies) = self.next_moves(merge).await?;
             if !copies.is_empty() {
-                self.copy_blocks(&copies).await?;
+                self.copy_blocks(merge, &copies).await?;
                 merge.copied = Some((copies, self.versions(merge)));
             }
         }
@@ -161,7 +175,7 @@ impl Disks {
             !is_top && copied == copies && versions == self.versions(merge)
         });
         if !copies.is_empty() && !is_copied {
-            self.copy_blocks(&copies).await?;
+            self.copy_blocks(merge, &copies).await?;
         }
         merge.down = merge.down.saturating_sub(rewrites.len() as u64);
         let moved =
@@ -176,6 +190,7 @@ impl Disks {
 
     /// Plans the next batch and its copies.
     async fn next_moves(&self, merge: &Merge<'_>) -> Result<(Vec<Rewrite>, Copies)> {
+        self.assert_mergeable(merge.upper, merge.lower);
         let (from, to) = merge.direction();
         let has_below = self.inodes.current_ref(merge.lower).layer.below.is_some();
         let rules = JoinRules { has_below, is_thick: merge.is_thick };
@@ -198,6 +213,7 @@ impl Disks {
                 if from == merge.upper { (&moved, &there) } else { (&there, &moved) };
             let Joined { entry, copies, freed } = joined(upper, lower, rules);
             let Some(left) = budget.checked_sub(copies.iter().map(|copy| copy.len).sum()) else {
+                assert!(!rewrites.is_empty(), "an empty batch means an empty map");
                 break;
             };
             budget = left;
@@ -212,7 +228,8 @@ impl Disks {
         Ok((rewrites, all))
     }
 
-    async fn copy_blocks(&self, copies: &Copies) -> Result<()> {
+    async fn copy_blocks(&self, merge: &Merge<'_>, copies: &Copies) -> Result<()> {
+        self.assert_mergeable(merge.upper, merge.lower);
         // Commit first: a crash during the copy must not restore a snapshot, child or old entry
         // that exposes the overwritten blocks.
         self.store.journal().commit(&self.device).await?;
@@ -239,6 +256,8 @@ impl Disks {
     ) -> Result<()> {
         let (layers, mut rest): (Vec<FileId>, _) =
             (layers.into_iter().flatten().collect(), &rewrites[..]);
+        self.assert_excluded(readers, &layers);
+        rewrites.iter().for_each(Rewrite::assert_balanced);
         self.note_merged(readers, &layers);
         while !rest.is_empty() {
             let (done, left) = rest.split_at(self.rewrite_some(&layers, rest).await?);
@@ -299,6 +318,8 @@ impl Disks {
         if self.sizes_match(upper, lower) {
             return Ok(false);
         }
+        self.assert_excluded(merge.work.readers, &[upper, lower]);
+        assert!(self.is_pair(upper, lower), "a layer that others can read keeps its size");
         let mut above = self.inodes.current(upper);
         let visible = above.layer.visible;
         let guard = guard_of(&exclusion.guards, lower)?;
