@@ -217,6 +217,7 @@ impl Model<'_> {
 
     /// Takes the entries that refer to `blocks` from a leaf that may be the outdated one.
     async fn cut(&mut self, owner: BlockNo, index: usize, blocks: &Ranges) -> Result<()> {
+        assert!(!blocks.is_empty(), "a leaf is doubted only for a contradiction");
         let entries = self.source.entries(&self.objects[&owner].map.leaves[index]).await?;
         let is_hit = |extent: Extent| extent.blocks(u64::MAX).any(|run| blocks.overlaps(&run));
         let (cut, kept): (Vec<Entry>, _) =
@@ -237,6 +238,7 @@ impl Model<'_> {
     /// Drops the objects without lock and inode whose blocks were freed, and the unproven entries
     /// whose blocks have owners. What then remains is spare.
     fn drop_reused(&mut self) {
+        assert!(self.space.spare.is_empty(), "nothing is allocated before all claims are decided");
         let claims = self.objects.values().flat_map(Object::claims);
         let mut spare = self.space.all.clone().without(claims);
         self.objects.retain(|at, object| {
@@ -275,6 +277,7 @@ impl Model<'_> {
         let good = starts().find(|start| !self.space.damaged.overlaps(&(*start..start + len)));
         let start =
             good.or_else(|| starts().next()).ok_or_else(|| Error::new(Kind::NoSpace, why))?;
+        assert!(self.space.all.covers(&(start..start + len)), "only groups of files give blocks");
         self.space.spare.remove(&(start..start + len));
         self.space.touched.insert(self.group_of(start));
         Ok(BlockNo(start))
@@ -282,7 +285,8 @@ impl Model<'_> {
 
     pub(super) fn create(&mut self, kind: FileKind) -> Result<LayerRef> {
         let id = LayerRef { addr: self.allocate(2)?, birth: self.source.new_version() };
-        self.objects.insert(id.addr, Object::new(id, kind, self.now, Trust::Proven));
+        let replaced = self.objects.insert(id.addr, Object::new(id, kind, self.now, Trust::Proven));
+        assert!(replaced.is_none(), "R12: a new object replaces no other");
         Ok(id)
     }
 }

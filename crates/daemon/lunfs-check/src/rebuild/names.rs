@@ -92,6 +92,7 @@ impl Model<'_> {
     }
 
     pub(super) fn erase(&mut self, at: BlockNo) {
+        assert!(!self.is_linked(at), "an object that has a name is not freed");
         self.objects.remove(&at);
         self.unproven.remove(&at);
         self.erased.push(at);
@@ -193,8 +194,11 @@ impl Model<'_> {
     }
 
     fn link(&mut self, directory: BlockNo, name: Vec<u8>, id: LayerRef) {
+        assert!(!self.is_linked(id.addr), "only an object without a name gets a new one");
         let (key, value) = self.entry(&name, id);
-        self.object(directory).table.insert(&key, &value);
+        let table = &mut self.object(directory).table;
+        assert!(!table.entries.contains_key(&key[..]), "a new name replaces no other");
+        table.insert(&key, &value);
         self.object(id.addr).name = Some((directory, name));
     }
 

@@ -10,12 +10,13 @@ use lunfs_core::offline::{free_lock, lock_block};
 use lunfs_core::{Error, Result};
 use lunfs_format::{
     BLOCK, BlockNo, Content, Entry, EntryBytes, Group, INLINE_AREA, INLINE_HEADER, LockObject, Lvb,
-    NODE_CAPACITY, Node, NodeBlock, Tree, Version, stored_checksum,
+    NODE_CAPACITY, Node, NodeBlock, Tree, Version, is_blank, stored_checksum,
 };
 
 use super::Model;
 use super::object::{Leaf, Object, block, pair};
 use crate::content::EXTENT;
+use crate::groups::RESERVED_BLOCKS;
 use crate::report::Repair;
 
 /// Hosts keep trees of this size in the inode, whatever else it has.
@@ -30,6 +31,8 @@ enum Piece {
 
 impl Model<'_> {
     pub(super) async fn encode(&mut self, rng: &dyn Rng) -> Result<()> {
+        assert!(self.result.blocks.is_empty(), "no block is encoded before all claims are decided");
+        assert!(self.unproven.is_empty(), "unproven entries get a disk before space is freed");
         self.space.spare = self.space.all.clone().without(self.objects.values().flat_map(kept));
         // A stale reference must not find a valid inode in free space.
         for at in self.erased.iter().flat_map(|at| pair(*at)).map(BlockNo) {
@@ -48,6 +51,8 @@ impl Model<'_> {
 
     async fn encode_object(&mut self, at: BlockNo, rng: &dyn Rng) -> Result<()> {
         let object = &self.objects[&at];
+        assert_eq!(object.inode.owner, at, "an inode is written behind its own lock");
+        assert!(!self.space.spare.overlaps(&pair(at)), "R12: an inode lies in no free block");
         let mut inode = object.inode.clone();
         inode.blocks = kept(object).skip(1).map(|run| run.end - run.start).sum();
         let xattrs = object.xattrs.is_changed.then(|| split(object.xattrs.list()));
@@ -150,7 +155,8 @@ impl Model<'_> {
         let at = self.allocate(1)?;
         let version = Version { birth: self.source.new_version(), count: 1 };
         let bytes = NodeBlock { version, owner, node }.encode(self.media.volume(), at);
-        self.result.blocks.insert(at, bytes.to_vec());
+        let replaced = self.result.blocks.insert(at, bytes.to_vec());
+        assert!(replaced.is_none_or(|old| is_blank(&old)), "R12: a new node has its own block");
         Ok(at)
     }
 
@@ -158,12 +164,14 @@ impl Model<'_> {
     fn encode_group(&mut self, blocks: &Range<u64>, rng: &dyn Rng) {
         let (group, geometry) = (self.group_of(blocks.start), self.media.geometry);
         let space = &self.space;
+        let at = geometry.group_start(group);
+        let whole = at.0 + RESERVED_BLOCKS..geometry.group_start(group + 1).0;
+        assert_eq!(*blocks, whole, "a bitmap covers its group, and frees neither lock nor header");
         let is_same = space.spare.within(blocks).eq(space.free.within(blocks));
         let is_right = is_same && self.is_trusted(blocks.start);
         if is_right && !space.touched.contains(&group) {
             return;
         }
-        let at = geometry.group_start(group);
         let version = Version { birth: 0, count: self.source.new_version() };
         let mut header = Group { version, owner: at, ..Group::new(group, geometry.group_blocks) };
         header.bitmap.set_run(0, geometry.group_blocks, true);
@@ -187,6 +195,9 @@ impl Model<'_> {
         bytes: &[u8],
         rng: &dyn Rng,
     ) {
+        assert_eq!(bytes.len(), BLOCK, "a lock protects one block");
+        let is_new = version.count == self.source.new_version();
+        assert!(is_new, "R7: no journal has an image that replay would put over a repaired block");
         let lvb = Lvb { version, checksum: stored_checksum(bytes) };
         let mut lock = free_lock(object, version.birth, lvb, 0, rng.next());
         lock.generation = version;

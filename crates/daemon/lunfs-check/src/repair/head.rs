@@ -122,6 +122,8 @@ pub(super) async fn restore(
     is_new: bool,
     evidence: &mut Evidence,
 ) -> Result<Vec<Repair>> {
+    assert_eq!(repair_mark(superblock), None, "a repaired volume has no mark");
+    assert!(draft.overlay.blocks().is_empty(), "zeroing the start erases no other repair");
     let mut repairs = Vec::from_iter(is_new.then_some(Repair::Head));
     if is_new && superblock.locking() == Locking::Intents {
         erase_intents(&draft.env).await?;

@@ -130,6 +130,8 @@ async fn give_up(
     group: BlockNo,
     evidence: &mut Evidence,
 ) -> Result<ReplaySet> {
+    assert!(draft.options.give_up_journals, "a journal is discarded only on request");
+    assert!(evidence.given_up.contains(&dead), "the rebuild doubts what a lost journal covered");
     let read = async |at, count| media.blocks(at, count).await;
     let headers = Headers::read(media.volume(), group, read).await?;
     // Records before a lost tail are checkpointed, and replay skips them.

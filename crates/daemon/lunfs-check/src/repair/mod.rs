@@ -23,7 +23,7 @@ use std::rc::Rc;
 use lunfs_core::env::{Env, Instant, Lun};
 use lunfs_core::offline::{ensure_no_heartbeats, exclude_hosts_of, repair_mark, with_repair_mark};
 use lunfs_core::{Boxed, Error, Identity, Kind, Overlay, Result, ensure_may_write};
-use lunfs_format::{BLOCK, SUMMARY_START, Superblock, kind, kind_of};
+use lunfs_format::{BLOCK, SECTOR, SUMMARY_START, Superblock, kind, kind_of};
 
 use self::hosts::Recovery;
 use self::unreadable::Tolerant;
@@ -208,6 +208,7 @@ async fn repair_files(
     wipes: &Wipes<'_>,
     plan: &mut Plan,
 ) -> Result<bool> {
+    assert!(draft.overlay.blocks().is_empty(), "a draft that may be dropped has no other repair");
     let mut given_up = match hosts::recover(draft, wipes, &mut evidence).await? {
         Recovery::Done(given_up) => given_up,
         // A new superblock is useless without the directories for its hash, and a new lock would
@@ -283,11 +284,15 @@ impl<'a> Draft<'a> {
     }
 
     async fn write(&self, at: u64, bytes: Vec<u8>) -> Result<()> {
+        let is_aligned = at.is_multiple_of(SECTOR as u64) && bytes.len().is_multiple_of(SECTOR);
+        assert!(is_aligned, "a draft holds whole sectors");
         Ok(self.env.lun.write(at, bytes, false, Instant::FAR).await?)
     }
 
     /// Writes a sector, padded to a logical block.
     async fn write_sector(&self, of: &Superblock, at: u64, sector: &[u8]) -> Result<()> {
+        assert_eq!(sector.len(), SECTOR, "the padding cuts nothing off");
+        assert!(at.is_multiple_of(of.logical_block.into()), "the padding covers no other record");
         let mut bytes = sector.to_vec();
         bytes.resize(of.logical_block as usize, 0);
         self.write(at, bytes).await

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::hash::Hasher;
+use std::rc::Rc;
 
 use futures_util::future::join_all;
 use lunfs_core::env::{Env, Instant, Lun};
@@ -54,6 +55,8 @@ impl Patch {
         superblock: Superblock,
         blocks: BTreeSet<BlockNo>,
     ) -> Result<Patch> {
+        assert_eq!(repair_mark(&superblock), None, "a repaired volume has no mark");
+        assert!(!Rc::ptr_eq(&env.lun, &draft.lun), "a repair is planned on a copy");
         let lun = Tolerant::new(&env.lun);
         let mut changes = Vec::new();
         let others = blocks.into_iter().filter(|at| !SUPERBLOCK_COPIES.contains(at));
@@ -128,6 +131,10 @@ impl Patch {
     async fn write(&self, env: &Env, state: fn(&Change) -> &Vec<u8>) -> Result<()> {
         let write = |at: BlockNo, bytes, fua| env.lun.write(at.offset(), bytes, fua, Instant::FAR);
         let (copies, others) = self.changes.split_at(SUPERBLOCK_COPIES.len());
+        let has_copies = copies.iter().map(|copy| copy.at).eq(SUPERBLOCK_COPIES);
+        assert!(has_copies, "the mark goes to the superblocks, the first one first");
+        let is_whole = self.changes.iter().all(|change| state(change).len() == BLOCK);
+        assert!(is_whole, "a change overwrites only the block that the patch has saved");
         // A block that cannot be written must not prevent the undo.
         let lun = Tolerant::new(&env.lun);
         let is_due = async |change: &Change| -> Result<bool> {

@@ -3,8 +3,8 @@
 use lunfs_core::offline::{free_lock, lock_block};
 use lunfs_core::{Identity, Result};
 use lunfs_format::{
-    BLOCK, BlockNo, Doorbell, Heartbeat, HeartbeatState, JOURNAL_HEADERS, JournalHeader,
-    LockObject, Lvb, Superblock, Version, peek_header,
+    BLOCK, BlockNo, Doorbell, Heartbeat, HeartbeatState, INIT_LIMIT_LOCK, JOURNAL_HEADERS,
+    JournalHeader, LockObject, Lvb, RENAME_LOCK, Superblock, Version, peek_header,
 };
 
 use super::Draft;
@@ -73,6 +73,12 @@ async fn write_lock(
     object: LockObject,
     payload: u64,
 ) -> Result<()> {
+    let geometry = sb.geometry();
+    let is_in_place = match object {
+        LockObject::System => [INIT_LIMIT_LOCK, RENAME_LOCK].contains(&at),
+        _ => geometry.group_of(at).is_some_and(|group| geometry.group_start(group) == at),
+    };
+    assert!(is_in_place, "a new lock overwrites only the block of the old one");
     let before = peek_header(&draft.env.lun.read(at.offset(), BLOCK).await?);
     let mut lock = free_lock(object, 0, Lvb::default(), payload, draft.env.rng.next());
     lock.generation.count =
