@@ -21,7 +21,8 @@ fn a_paused_host_is_killed_and_none_of_its_bytes_land_after_takeover() {
     sim.pause_at_write(sleeper, 60 * SECOND);
     sim.start_write(sleeper, file, 0, &[2; 32 * 1024]);
     sim.run_for(SECOND);
-    assert!(sim.is_alive(sleeper), "no host is fenced within the lease");
+    let owner = sim.world.running(sleeper.0).expect("no host is fenced within the lease");
+    assert!(sim.world.executor.is_paused(owner), "it has reached its write");
 
     let found = sim.read(survivor, file, 0..32 * 1024);
     assert!(!sim.is_alive(sleeper), "its locks are taken only after it was killed");

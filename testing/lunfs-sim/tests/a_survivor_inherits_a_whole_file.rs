@@ -1,5 +1,7 @@
 //! A crash delays the other hosts and has no other effect on them.
 
+use std::collections::BTreeSet;
+
 use lunfs_format::{BOARD_START, HEARTBEAT_START, INTENTS_START, Locking};
 use lunfs_sim::lun::array::{Aborts, StuckWrite};
 use lunfs_sim::lun::faults::SECOND;
@@ -38,6 +40,7 @@ fn a_survivor_inherits_a_whole_file() {
 /// A crash at any stage of an fsync leaves the old or the new state.
 #[test]
 fn a_death_during_fsync_leaves_the_old_or_the_new() {
+    let mut sizes = BTreeSet::new();
     for stage in 0..40 {
         let sim = Sim::with_seed("a_death_during_fsync_leaves_the_old_or_the_new", stage);
         let [owner, survivor] = sim.hosts();
@@ -53,8 +56,10 @@ fn a_death_during_fsync_leaves_the_old_or_the_new() {
         assert!(found.len() == 5000 || found.len() == 10_000, "{} bytes", found.len());
         assert!(found[..5000].iter().all(|&byte| byte == 1));
         assert!(found[5000..].iter().all(|&byte| byte == 2), "the appended data is intact");
+        sizes.insert(found.len());
         sim.check();
     }
+    assert_eq!(sizes.len(), 2, "the deaths do not span the fsync: {sizes:?}");
 }
 
 /// A failed hint does not end its host, so its path can lose the key unnoticed. The checkers took

@@ -1,6 +1,7 @@
 //! Concurrent writes of one guest.
 
 use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::disks::*;
@@ -119,14 +120,19 @@ fn a_replaced_run_is_not_reused_during_a_read() {
         let scenario = async {
             // Runs of small disks grow by doubling.
             let (d, other) = (disk(&a, "d", EXTENT).await, disk(&a, "e", EXTENT).await);
-            put(&a, d, 0, &pattern(4096, 1)).await;
-            let is_first = Cell::new(true);
-            lun.set_rule(move |request| {
-                let is_slow = request.op == Op::Read && is_first.replace(false);
-                is_slow.then_some(Fault::Delayed(Duration::from_millis(500)))
+            let old = pattern(4096, 1);
+            lun.start_log();
+            put(&a, d, 0, &old).await;
+            let written = lun.take_log().into_iter().find(|event| *event.request.data == *old);
+            let run = written.expect("it is written").request.at;
+            let is_reading = Rc::new(Cell::new(false));
+            let seen = is_reading.clone();
+            lun.once(Fault::Delayed(Duration::from_millis(500)), move |request| {
+                request.op == Op::Read && request.covers(run) && !seen.replace(true)
             });
             let writes = async {
                 sleep(&env, 1).await;
+                assert!(is_reading.get(), "the read of the old run is in flight");
                 put(&a, d, BLOCK_SIZE, &pattern(40 * 4096, 2)).await;
                 put(&a, other, 0, &pattern(4096, 3)).await;
             };

@@ -335,33 +335,34 @@ fn unmount_ends_although_its_last_write_stalls() {
 }
 
 /// With a record in flight the journal looked empty, and the slot was freed before the record was
-/// durable. The journal of a free slot is never replayed. The test aims at the background commit,
-/// which runs once a second.
+/// durable. The journal of a free slot is never replayed.
 #[test]
 fn a_record_in_flight_survives_unmount() {
-    for micros in (990_000..1_003_000).step_by(250) {
-        let World { env, time, .. } = world();
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
-            then_unmount(&a, async {
-                a.dirs.create(a.root(), b"first", file()).await.expect("create");
-                a.sync().await.expect("sync");
-                sleep(&env, 10_000).await;
-                a.dirs.create(a.root(), b"f", file()).await.expect("create");
-                env.clock.sleep(Duration::from_micros(micros)).await;
-            })
-            .await;
-            env.fence.release_liveness_lock(a.slot());
-            check_clean(&env).await;
-            let b = mount(&env, "b").await;
-            while_serving(b.serve(), async {
-                let found = b.dirs.lookup(b.root(), b"f").await;
-                assert!(found.is_ok(), "lost by an unmount {micros} us after the create");
-            })
-            .await;
-        });
-    }
+    let World { env, time, lun } = world();
+    block_on(&time, async {
+        mkfs(&env).await;
+        let a = mount(&env, "a").await;
+        let leave = async {
+            a.dirs.create(a.root(), b"first", file()).await.expect("create");
+            a.sync().await.expect("sync");
+            let checkpoints = a.counters().checkpoints;
+            sleep(&env, 10_000).await;
+            assert!(a.counters().checkpoints > checkpoints, "the ring has no other record");
+            lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
+            a.dirs.create(a.root(), b"f", file()).await.expect("create");
+            let [record] = within(&env, 2000, lun.wait_held()).await;
+            let mut unmount = a.unmount();
+            let early = select(&mut unmount, Box::pin(sleep(&env, 1000))).await;
+            assert!(matches!(early, Either::Right(_)), "the unmount has not awaited the record");
+            lun.release(&record);
+            unmount.await.expect("unmount");
+        };
+        assert_eq!(join(a.serve(), leave).await.0, StopReason::Unmounted);
+        env.fence.release_liveness_lock(a.slot());
+        check_clean(&env).await;
+        let b = mount(&env, "b").await;
+        while_serving(b.serve(), b.dirs.lookup(b.root(), b"f")).await.expect("it survives");
+    });
 }
 
 /// A file was truncated and extended. The record with the new size was durable, but the zeroes

@@ -201,6 +201,7 @@ fn data_truncated_during_a_merge_does_not_return() {
     block_on(&time, async {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, _| {
+            let mut overlaps = 0;
             for pause in 0..24u64 {
                 let (d, mut expected) = mixed(a, 6).await;
                 let merged = a.counters().layers_merged;
@@ -210,6 +211,7 @@ fn data_truncated_during_a_merge_does_not_return() {
                     sleep(&env, 1).await;
                 }
                 sleep(&env, pause % 4 * 3).await;
+                overlaps += u32::from(pause >= 4 && a.counters().layers_merged == merged);
                 let size = expected.len();
                 let cut = EXTENT as usize * 2 + 5000 + pause as usize;
                 for size in [cut, size] {
@@ -224,6 +226,7 @@ fn data_truncated_during_a_merge_does_not_return() {
                 assert_eq!(bytes(a, d).await, expected, "pause {pause}");
                 a.dirs.unlink(a.root(), b"d").await.expect("unlink");
             }
+            assert!(overlaps >= 12, "only {overlaps} truncations have met a running merge");
         })
         .await;
     });

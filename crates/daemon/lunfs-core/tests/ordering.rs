@@ -51,6 +51,8 @@ fn a_cached_record_is_flushed_before_replay() {
             });
             a.dirs.create(a.root(), b"f", file()).await.expect("is only in memory");
             sleep(&env, 2_000).await;
+            let is_cached = lun.volatile().iter().any(|write| write.writes(kind::JOURNAL_RECORD));
+            assert!(is_cached, "the record is only in the cache");
             b
         })
         .await;

@@ -10,6 +10,8 @@ use futures_util::future::{Either, join, pending, select};
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, SetAttr, Volume};
 use lunfs_format::{kind, kind_of};
+use lunfs_testkit::Event;
+use lunfs_testkit::Stage::Completed;
 
 const BLOCK_SIZE: usize = 4096;
 /// Long enough that a directory needs a node for every few names.
@@ -36,6 +38,20 @@ async fn assert_survives(env: &Env, dead: &Volume, id: FileId, salt: u8) {
     .await;
 }
 
+/// Waits for a held write, completes a flush for `other` beside it, and then lets it land.
+async fn flush_beside_held_write(env: &Env, lun: &MemoryLun, host: &Volume, other: FileId) {
+    let [write] = within(env, 2000, lun.wait_held()).await;
+    lun.start_log();
+    host.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+    let release = async {
+        sleep(env, 300).await;
+        let is_flush = |event: &Event| (event.request.op, event.stage) == (Op::Flush, Completed);
+        assert!(lun.take_log().iter().any(is_flush), "no flush has overlapped the write");
+        lun.release(&write);
+    };
+    join(host.data.fsync(other), release).await.0.expect("fsync");
+}
+
 /// If the flush number were sampled before the write, a concurrent flush would count as a later one
 /// and fsync would do nothing.
 #[test]
@@ -47,14 +63,8 @@ fn a_flush_does_not_cover_a_concurrent_write() {
         let id = while_serving(a.serve(), async {
             let (slow, other) = (synced_file(&a, "f", 1).await, synced_file(&a, "g", 2).await);
             let new = pattern(BLOCK_SIZE, 3);
-            lun.set_rule(
-                move |request| if *request.data == *new { lands_after(300) } else { None },
-            );
-            let flushed_meanwhile = async {
-                sleep(&env, 10).await;
-                a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
-                a.data.fsync(other).await.expect("fsync");
-            };
+            lun.once(Fault::Hold, move |request| *request.data == *new);
+            let flushed_meanwhile = flush_beside_held_write(&env, &lun, &a, other);
             let write = a.data.write(slow, 0, pattern(BLOCK_SIZE, 3));
             join(write, flushed_meanwhile).await.0.expect("writes");
             a.data.fsync(slow).await.expect("fsync");
@@ -75,19 +85,13 @@ fn a_flush_does_not_cover_a_concurrent_lock_write() {
         let a = mount(&env, "a").await;
         let id = while_serving(a.serve(), async {
             let other = synced_file(&a, "g", 2).await;
-            lun.set_rule(|request| {
-                let is_lock = request.writes(kind::LOCK);
-                if is_lock { lands_after(300) } else { None }
-            });
-            let made = a.dirs.create(a.root(), b"f", file());
-            let flushed_meanwhile = async {
-                sleep(&env, 10).await;
-                a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
-                a.data.fsync(other).await.expect("fsync");
+            lun.once(Fault::Hold, |request| request.writes(kind::LOCK));
+            let made = async {
+                let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+                a.data.fsync(id).await.expect("fsync");
+                id
             };
-            let id = join(made, flushed_meanwhile).await.0.expect("works").id;
-            a.data.fsync(id).await.expect("fsync");
-            id
+            join(made, flush_beside_held_write(&env, &lun, &a, other)).await.0
         })
         .await;
         lun.lose_power();
@@ -125,12 +129,14 @@ fn a_completed_flush_does_not_stand_in_for_a_later_one() {
                 sleep(&env, 1).await;
             }
             a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
+            let flushes = lun.stats().flushes;
             let first = async {
                 a.data.fsync(other).await.expect("fsync");
                 pending::<()>().await;
             };
             let second = async {
                 sleep(&env, 10).await;
+                assert_eq!(lun.stats().flushes, flushes + 1, "only the first flush is in flight");
                 a.data.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("write");
                 a.data.fsync(id).await.expect("fsync");
             };

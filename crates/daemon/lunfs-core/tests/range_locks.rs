@@ -274,6 +274,7 @@ fn a_cancelled_request_blocks_no_other() {
         mkfs(&env).await;
         on_two_hosts(&env, async |a, b| {
             let f = new_file(a).await;
+            let mut cancelled = 0;
             for pause in 0..60 {
                 try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
                 let waiter = LockWaiter::new(true);
@@ -294,6 +295,7 @@ fn a_cancelled_request_blocks_no_other() {
                     join(unlocked, given_up).await.1
                 };
                 let (done, is_given_up) = join(waits, gives_up).await;
+                cancelled += u32::from(is_given_up);
                 match done {
                     Ok(()) => assert!(!is_given_up, "a cancelled request succeeded"),
                     Err(e) => assert_eq!((e.kind, is_given_up), (Kind::Interrupted, true)),
@@ -302,6 +304,7 @@ fn a_cancelled_request_blocks_no_other() {
                 within(&env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
                 a.file_locks.unlock_on_close(f, ClosedOwner::Process(3)).await;
             }
+            assert!((1..60).contains(&cancelled), "the pauses do not span the grant: {cancelled}");
             assert_eq!(b.file_locks.range_locks(f).await.expect("range_locks"), []);
         })
         .await;

@@ -1,5 +1,6 @@
 //! Guests that outlive their daemon, beside everything else that changes their file (R25, R34).
 
+use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -388,7 +389,10 @@ fn a_write_behind_an_unsynced_growth_survives_the_daemon() {
 
 #[test]
 fn a_write_at_any_moment_of_a_replay_stays() {
+    let is_replayed = Cell::new(false);
+    let overlaps = Cell::new(0);
     for ms in 0..30 {
+        is_replayed.set(false);
         with_site(PlainFile, async |site| {
             let scatter = async |export: &Export| {
                 for at in (1..8).map(|extent| extent * EXTENT).chain([BLOCK as u64]) {
@@ -400,14 +404,20 @@ fn a_write_at_any_moment_of_a_replay_stays() {
                 site.lun.set_rule(|_| Some(Fault::Delayed(Duration::from_millis(1))));
                 let writing = async {
                     sleep(&site.env, ms).await;
+                    overlaps.set(overlaps.get() + u32::from(!is_replayed.get()));
                     site.change(&export.file.volume, Way::Write).await;
                 };
-                join(export.admits(GUEST), writing).await;
+                let replay = async {
+                    export.admits(GUEST).await;
+                    is_replayed.set(true);
+                };
+                join(replay, writing).await;
             };
             site.daemon(false, Restart, race).await;
             assert_eq!(site.blocks::<2>().await[1], 2, "after {ms} ms");
         });
     }
+    assert!((8..30).contains(&overlaps.get()), "the writes do not span the replay: {overlaps:?}");
 }
 
 /// `disk share --off` left the disk without a user, so that a restart cut its guest off.

@@ -228,6 +228,7 @@ fn two_hosts_merge_adjacent_pairs_at_once() {
             for (v, name) in [(b, b"1"), (a, b"2")] {
                 v.disks.delete_snapshot(d, name).await.expect("delete_snapshot");
                 v.disks.start_merge(d, Rc::default()).expect("start_merge");
+                assert_eq!(b.counters().layers_merged, 0, "the first merge is still running");
                 sleep(env, delay).await;
             }
             sleep(env, 30_000).await;

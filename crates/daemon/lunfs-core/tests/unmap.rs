@@ -5,7 +5,7 @@ use std::rc::Rc;
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, Progress, StopReason, Volume};
-use lunfs_testkit::UNMAPPED;
+use lunfs_testkit::{Stage, UNMAPPED};
 
 use crate::support::disks::*;
 use crate::support::*;
@@ -93,8 +93,11 @@ fn a_write_that_needs_the_blocks_of_a_slow_unmap_waits_for_it() {
             }
             let late = Fault::Delayed(std::time::Duration::from_secs(4));
             lun.set_rule(move |it| is_unmap(it).then_some(late));
+            lun.start_log();
             a.dirs.unlink(a.root(), b"gone").await.expect("unlink");
             sleep(env, 3000).await;
+            let last = lun.take_log().into_iter().rfind(|event| is_unmap(&event.request));
+            assert_eq!(last.map(|event| event.stage), Some(Stage::Submitted), "it is in flight");
             let d = written(&a, "new", 2).await;
             sleep(env, 20_000).await;
             assert!(given_back(&a) > 0 && bytes(&a, d).await == pattern(SIZE as usize, 2));
