@@ -125,7 +125,8 @@ pub enum VolumeOp {
     /// `Disks::convert_to_disk`.
     ConvertToDisk(Path),
     /// `Directories::delete_disk`, which writes what `Directories::delete_partial_disk` does,
-    /// and `Directories::delete_original` after its flag.
+    /// `Directories::force_deletion` of an undamaged disk, and `Directories::delete_original` after
+    /// its flag.
     DeleteDisk {
         /// The disk.
         path: Path,
