@@ -286,7 +286,7 @@ fn merging_cases() -> Vec<Case> {
     };
     let two = |faults| hosts(2, 1, faults, LivenessLock);
     vec![
-        case("merging: deaths", two(1)),
+        Case { is_slice: true, ..case("merging: deaths", two(1)) },
         case("merging: parents", Hosts { parents: true, ..two(1) }),
         case("merging: leaves", Hosts { leaves: true, ..two(1) }),
         case("merging: heartbeats", Hosts { heartbeats: true, ..two(1) }),

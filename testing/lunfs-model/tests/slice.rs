@@ -1,95 +1,64 @@
-//! The explorations that are fast enough for every test run.
+//! The explorations that are fast enough for every test run: all cases with `is_slice`.
+//!
+//! One `match` assigns each case to a test. So a new model does not compile until it has an arm,
+//! and the test of that arm fails until the model has a slice.
 
 use lunfs_model::aborts::Aborts;
 use lunfs_model::cases::{Case, Expect, Protocol, cases};
-use lunfs_model::reservations::Reservations;
+use lunfs_model::intents::Sector;
 
-fn explore(is_selected: impl Fn(&Case) -> bool) {
-    let selected: Vec<Case> = cases().into_iter().filter(is_selected).collect();
-    assert!(!selected.is_empty());
+/// Defines a test for each arm. An arm matches the model of a case and its expected result.
+macro_rules! tests {
+    ($($arm:pat => $test:ident,)*) => {
+        fn test_of(case: &Case) -> &'static str {
+            match (&case.protocol, case.expect) {
+                $($arm => stringify!($test),)*
+            }
+        }
+
+        $(#[test]
+        fn $test() {
+            explore(stringify!($test));
+        })*
+    };
+}
+
+tests! {
+    (Protocol::Hosts(_), _) => every_order_of_events_keeps_the_rules,
+    (Protocol::Merging(_), _) => single_and_merged_steps_reach_the_same_states,
+    (Protocol::Timing(_), _) => a_lease_expires_before_its_slot_can_be_claimed,
+    (Protocol::Reservations(_), Expect::Holds) => no_write_lands_after_a_fence_by_reservation,
+    (Protocol::Reservations(_), Expect::Violates(_)) =>
+        each_rule_and_assumption_of_reservations_is_necessary,
+    (Protocol::Sector(Sector { aborts: Aborts::Instant, .. }), _) =>
+        intent_records_make_a_change_atomic_and_each_of_their_rules_is_necessary,
+    (Protocol::Sector(_), _) =>
+        intent_records_outlast_late_writes_and_each_part_of_the_wait_is_necessary,
+    (Protocol::Positions(_), _) => a_position_has_one_writer_and_each_of_its_rules_is_necessary,
+    (Protocol::Exemptions(_), _) => exemptions_are_safe_and_each_of_their_rules_is_necessary,
+    (Protocol::Succession(_), _) =>
+        a_position_changes_hands_safely_and_each_of_its_rules_is_necessary,
+    (Protocol::Guarded(_), _) => a_workload_runs_once_and_each_rule_of_the_guard_is_necessary,
+    (Protocol::Rehoming(_), _) => the_records_of_ha_move_safely_and_each_rule_is_necessary,
+    (Protocol::FileMove(_), _) =>
+        a_plain_file_moves_with_all_its_writes_and_each_safeguard_is_necessary,
+    (Protocol::Rejoin(_), _) => a_fenced_host_rejoins_safely_and_each_of_its_rules_is_necessary,
+    (Protocol::Relocation(_), _) => a_move_is_safe_and_each_of_its_rules_is_necessary,
+    (Protocol::Tokens(_), _) =>
+        tokens_order_the_writers_of_a_disk_and_each_of_their_rules_is_necessary,
+    (Protocol::Anchors(_), _) => anchored_writes_are_safe_and_each_of_their_rules_is_necessary,
+    (Protocol::Redo(_), _) => a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary,
+    (Protocol::Lending(_), _) => writes_to_lent_blocks_are_safe_and_each_rule_is_necessary,
+}
+
+fn explore(test: &str) {
+    let mut selected = cases();
+    selected.retain(|case| case.is_slice && test_of(case) == test);
+    assert!(!selected.is_empty(), "`cases()` has no case with `is_slice` for this test");
     for case in selected {
         let (safety, goals) = case.run();
         if let Some(mismatch) = case.mismatch(&safety, goals.as_ref()) {
             panic!("{}: {mismatch}", case.name);
         }
     }
-}
-
-#[test]
-fn every_order_of_events_keeps_the_rules() {
-    let names = ["locks", "deaths", "completions", "three hosts", "three hosts with a reservation"];
-    explore(|case| names.contains(&case.name));
-}
-
-#[test]
-fn a_lease_expires_before_its_slot_can_be_claimed() {
-    let names = ["liveness lock", "watchdog without late", "time alone, one tick too soon"];
-    explore(|case| names.contains(&case.name));
-}
-
-#[test]
-fn no_write_lands_after_a_fence_by_reservation() {
-    explore(|case| with_keys(case).is_some() && case.is_slice && case.expect == Expect::Holds);
-}
-
-#[test]
-fn each_rule_of_reservations_is_necessary() {
-    explore(|case| with_keys(case).is_some_and(|model| model.without.is_some()));
-}
-
-#[test]
-fn a_write_lands_late_if_an_assumption_of_reservations_is_broken() {
-    let has_all_rules = |case: &Case| with_keys(case).is_some_and(|model| model.without.is_none());
-    explore(|case| has_all_rules(case) && case.expect != Expect::Holds);
-}
-
-#[test]
-fn intent_records_make_a_change_atomic_and_each_of_their_rules_is_necessary() {
-    explore(|case| case.name.starts_with("intents") && !has_slow_aborts(case) && case.is_slice);
-}
-
-#[test]
-fn intent_records_outlast_late_writes_and_each_part_of_the_wait_is_necessary() {
-    explore(|case| has_slow_aborts(case) && case.is_slice);
-}
-
-#[test]
-fn each_rule_of_the_guard_is_necessary() {
-    explore(|case| case.name.starts_with("guard") && case.expect != Expect::Holds);
-}
-
-fn has_slow_aborts(case: &Case) -> bool {
-    matches!(&case.protocol, Protocol::Sector(model) if model.aborts != Aborts::Instant)
-}
-
-fn with_keys(case: &Case) -> Option<&Reservations> {
-    match &case.protocol {
-        Protocol::Reservations(model) => Some(model),
-        _ => None,
-    }
-}
-
-#[test]
-fn a_move_is_safe_and_each_of_its_rules_is_necessary() {
-    explore(|case| case.name.starts_with("relocation"));
-}
-
-#[test]
-fn a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary() {
-    explore(|case| matches!(case.protocol, Protocol::Redo(_)));
-}
-
-#[test]
-fn tokens_order_the_writers_of_a_disk_and_each_of_their_rules_is_necessary() {
-    explore(|case| matches!(case.protocol, Protocol::Tokens(_)));
-}
-
-#[test]
-fn a_fenced_host_rejoins_safely_and_each_of_its_rules_is_necessary() {
-    explore(|case| matches!(case.protocol, Protocol::Rejoin(_)));
-}
-
-#[test]
-fn a_plain_file_moves_with_all_its_writes_and_each_safeguard_is_necessary() {
-    explore(|case| matches!(case.protocol, Protocol::FileMove(_)));
 }
