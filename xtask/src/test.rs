@@ -1,7 +1,7 @@
 //! `cargo xtask test`: the checks of a change, with a planned time for each part.
 //!
 //! It runs the fast tests. `--deep` adds the lints, the slow tests, and short slices of the
-//! scenarios with fixed seeds. Searches and the exhaustive forms of tests belong to `soak`.
+//! scenarios with fixed seeds. Fresh seeds and the exhaustive forms of tests belong to `soak`.
 
 #[cfg(test)]
 mod features;
@@ -73,12 +73,12 @@ const DEEP_PARTS: &[Part] = &[
     Part { name: "lint typos", planned: 3, run: lints::typos },
     Part { name: "lint shellcheck", planned: 2, run: lints::shellcheck },
     Part { name: "lint deny", planned: 10, run: || deny::check().map(|()| String::new()) },
-    Part { name: "build all tests", planned: 520, run: || Tier::All.build() },
-    Part { name: "all tests", planned: 900, run: || Tier::All.run() },
+    Part { name: "build all tests", planned: 600, run: || Tier::All.build() },
+    Part { name: "all tests", planned: 1000, run: || Tier::All.run() },
 ];
 
 /// Runs only by its name: `--deep` has most of these tests, in one queue with the fast ones.
-const SLOW_PART: Part = Part { name: "slow tests", planned: 700, run: || Tier::Slow.run() };
+const SLOW_PART: Part = Part { name: "slow tests", planned: 750, run: || Tier::Slow.run() };
 
 /// Runs only by its name or with `lint`: it compiles all crates once more, to find broken links.
 const DOC_PART: Part = Part { name: "lint doc", planned: 70, run: lints::doc };
@@ -90,6 +90,8 @@ const BUILD_LAB: Part =
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
+    Slice { scenario: "torture", rounds: None, planned: 60 },
+    Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
     Slice { scenario: "stop", rounds: None, planned: 40 },
     Slice { scenario: "reports", rounds: None, planned: 30 },
@@ -104,7 +106,6 @@ const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), plan
 
 /// Too long for `--deep`, with the build of their tools. They run in a soak.
 const LONG_SLICES: &[Slice] = &[
-    Slice { scenario: "torture", rounds: None, planned: 60 },
     Slice { scenario: "posix", rounds: None, planned: 40 },
     Slice { scenario: "fsx", rounds: None, planned: 30 },
     Slice { scenario: "lifecycle", rounds: Some(300), planned: 180 },
@@ -114,7 +115,7 @@ const LONG_SLICES: &[Slice] = &[
 ];
 
 /// The time planned for all slices together, in seconds.
-const SLICES_PLANNED: u64 = 150;
+const SLICES_PLANNED: u64 = 190;
 
 /// The summary printed at the end.
 struct Summary {
@@ -297,6 +298,15 @@ mod tests {
         assert!(refused.to_string().contains("lint fmt, lint tidy"), "{refused}");
         assert_eq!(parts_of("fast").ok(), Some((2, 0)));
         assert_eq!(parts_of("prove kill").ok(), Some((0, 2)));
+    }
+
+    #[test]
+    fn ci_runs_all_tests_and_the_random_scenarios() {
+        let (parts, slices) = select(&Options { only: None, deep: true }).unwrap();
+        assert!(parts.iter().any(|part| part.name == "all tests"));
+        for scenario in ["torture", "lifecycle"] {
+            assert!(slices.iter().any(|slice| slice.scenario == scenario), "{scenario}");
+        }
     }
 
     #[test]

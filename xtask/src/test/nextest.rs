@@ -22,8 +22,12 @@ const TOOLS: [&str; 10] = [
     "lunfs-threads",
     "xtask",
 ];
-/// CI only lints them: their tests are samples of the searches that the soak runs.
-const SEARCHES: [&str; 2] = ["lunfs-model", "lunfs-sim"];
+/// The tests on mounts that run more cases with `LUNFS_EXHAUSTIVE`.
+const LONGER_FORMS: &str = "binary_id(=lunfs::all) & (
+    test(/^(pools::kills|pools::arguments|backup::rounds)::/)
+    | test(/at_any_step|while_its_connection_is_passed|restic_do_no_harm|after_random_damage/)
+    | test(/two_commands_at_once|truncated_image_is_refused/)
+)";
 const SLOWEST_SHOWN: usize = 10;
 
 /// A set of tests.
@@ -33,7 +37,7 @@ pub enum Tier {
     Fast,
     /// All others.
     Slow,
-    /// Both from one queue, as in CI: without the searches, and some long tests.
+    /// Both from one queue, as in CI: without some long tests on mounts.
     All,
     /// Those long tests, and the ones that have a longer form, in that form.
     Exhaustive,
@@ -58,8 +62,7 @@ impl Tier {
 
     fn packages(self) -> Vec<String> {
         let excluded: &[&str] = match self {
-            Tier::Slow => &[],
-            Tier::All => &SEARCHES,
+            Tier::Slow | Tier::All => &[],
             Tier::Fast | Tier::Exhaustive => &TOOLS,
         };
         let excluded = excluded.iter().map(|package| format!("--exclude={package}"));
@@ -78,7 +81,9 @@ impl Tier {
         match self {
             Tier::Fast | Tier::All => &mut nextest,
             Tier::Slow => nextest.args(["--ignore-default-filter", &slow_filter()]),
-            Tier::Exhaustive => nextest.env(EXHAUSTIVE, "1"),
+            Tier::Exhaustive => {
+                nextest.args(["--ignore-default-filter", &exhaustive_filter()]).env(EXHAUSTIVE, "1")
+            }
         };
         run(&mut nextest, self.profile())
     }
@@ -95,6 +100,11 @@ pub fn run_matching(packages: &[String], filter: &str) -> Result<String> {
 fn slow_filter() -> String {
     let tools = TOOLS.map(|package| format!(" | package(={package})"));
     format!("--filterset=not default(){}", tools.concat())
+}
+
+/// The complement of [`Tier::All`], and the tests that have a longer form.
+fn exhaustive_filter() -> String {
+    format!("--filterset=not default() | {LONGER_FORMS}")
 }
 
 fn command(profile: &str, packages: &[String]) -> Result<Command> {
@@ -145,6 +155,40 @@ fn by_time(report: &str) -> Result<Vec<Timed>> {
 mod tests {
     use super::*;
 
+    const CONFIGURATION: &str = include_str!("../../../.config/nextest.toml");
+
+    /// The filter that a profile sets itself, instead of inheriting that of `default`.
+    fn own_filter(tier: Tier) -> Option<&'static str> {
+        let heading = format!("\n[profile.{}]\n", tier.profile());
+        let (_, rest) = CONFIGURATION.split_once(&heading).unwrap();
+        let (_, value) = rest.split("\n[").next()?.split_once("default-filter")?;
+        Some(value.trim_start_matches([' ', '=', '\'', '\n']))
+    }
+
+    /// The simulator and the models once left CI to save time, and their tests then ran nowhere.
+    #[test]
+    fn ci_tests_every_package() {
+        let mut tree = shell::cargo(["tree", "--offline", "--depth=0", "--prefix=none"]);
+        let tested = shell::output(tree.args(Tier::All.packages())).unwrap();
+        let tracked = crate::tidy::tracked().unwrap();
+        let dirs =
+            Vec::from_iter(tracked.iter().filter_map(|path| path.strip_suffix("/Cargo.toml")));
+        assert!(dirs.contains(&"testing/lunfs-sim") && dirs.contains(&"testing/lunfs-model"));
+        // `fuzz` only links the targets of lunfs-fuzz with libFuzzer, and has no tests.
+        for dir in dirs.into_iter().filter(|dir| *dir != "fuzz") {
+            assert!(tested.contains(&format!("/{dir})")), "CI leaves out {dir}");
+        }
+    }
+
+    #[test]
+    fn ci_leaves_out_only_tests_on_mounts_and_the_soak_runs_those() {
+        // `|` binds least, so the rest of a filter can only add tests.
+        assert!(own_filter(Tier::All).unwrap().starts_with("not binary_id(=lunfs::all) | "));
+        assert!(exhaustive_filter().starts_with("--filterset=not default() | "));
+        assert_eq!(own_filter(Tier::Exhaustive), None, "`default()` must be the filter of CI");
+        assert!(!Tier::Exhaustive.packages().contains(&"--exclude=lunfs".into()));
+    }
+
     #[test]
     fn the_tests_of_all_programs_are_ordered_by_time() {
         let report = r#"<testsuites>
@@ -161,7 +205,8 @@ mod tests {
         let mut grep = shell::command("git", ["grep", "-hE", r"^\s*(pub )?(fn|mod) ", "--"]);
         let names =
             shell::output(grep.args(["crates/lunfs/tests", "crates/daemon/lunfs-core/tests"]));
-        let (names, tiers) = (names.unwrap(), include_str!("../../../.config/nextest.toml"));
+        let names = names.unwrap();
+        let tiers = [CONFIGURATION, LONGER_FORMS].concat();
         let patterns = tiers.split("test(/").skip(1).map(|rest| rest.split_once("/)").unwrap());
         let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
         let words = Vec::from_iter(patterns.flat_map(|(pattern, _)| pattern.split(is_separator)));
