@@ -1,13 +1,13 @@
-//! Today's commands offer all that `released_0.5.0.txt` lists. They are compared through `lunfs
+//! Today's commands offer all that `released_0.6.0.txt` lists. They are compared through `lunfs
 //! schema`, which `scripts/schema.rs` in turn compares with the real output of every command.
 
 use std::process::Command;
 
 use serde_json::Value;
 
-const RELEASED: &str = include_str!("released_0.5.0.txt");
+const RELEASED: &str = include_str!("released_0.6.0.txt");
 
-/// Other names of commands in 0.5.0.
+/// Other names of commands in 0.6.0.
 const ALIASES: &[(&str, &str)] = &[
     ("umount", "unmount"),
     ("disk adopt", "disk convert"),
@@ -34,6 +34,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("ha rule ls", "ha rule list"),
     ("ha rule rm", "ha rule remove"),
     ("pool ls", "pool list"),
+    ("expect ls", "expect list"),
+    ("expect rm", "expect remove"),
 ];
 
 fn output(command: &str, option: &str) -> String {

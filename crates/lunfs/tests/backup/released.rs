@@ -1,6 +1,6 @@
 //! What released versions have stored outside a volume, or refer to from one (volumes/README.md).
 
-use lunfs_harness::Mount;
+use lunfs_harness::{Mount, json};
 use lunfs_needs::test_needs;
 
 use super::site::Site;
@@ -25,19 +25,46 @@ fn read_back(site: &Site) {
     site.ok("lunfs clone old/received@one old/one; lunfs clone old/received@two old/two");
     site.ok("lunfs receive --promote old/replica <changes.stream");
     site.ok("lunfs disk fill old/idle");
-    assert_eq!(site.ok("exec <sums; cd old; sha256sum --check").lines().count(), 5);
+    assert!(site.ok("exec <sums; cd old; sha256sum --check --strict").lines().count() >= 5);
     assert!(site.ok("lunfs ha status --volume old").contains("golden"));
+}
+
+/// Mounts the volume of `version` where its pool has recorded it, and verifies its checksums.
+fn unpack_pool<'s>(site: &'s Site, version: &str) -> Mount<'s> {
+    site.ok("ln -s /mnt/golden old");
+    let mount = unpack(site, version, "/mnt/golden");
+    site.ok("lunfs scrub /mnt/golden");
+    assert!(site.ok("lunfs pool list").contains("golden"));
+    mount
+}
+
+#[test_needs(fuse, packers)]
+fn backups_streams_pools_anchored_disks_and_expectations_of_0_6_0_are_read_back() {
+    let mut site = Site::new("released");
+    site.variables.push(("RESTIC_PASSWORD", "golden"));
+    let _mount = unpack_pool(&site, "0.6.0");
+
+    let listing = json(&site.fixture, &["expect", "list", "/mnt/golden"]);
+    let [backup, replica] = &listing["expected"].as_array().unwrap()[..] else {
+        panic!("{listing}");
+    };
+    assert_eq!(backup["kind"], "backup");
+    assert_eq!(backup["name"], "/mnt/golden/d");
+    assert_eq!(backup["age_max_ms"], 36 * 3_600_000);
+    assert_eq!(replica["kind"], "replica");
+    assert_eq!(replica["last_good_ms"], 1_799_067_261_194_u64);
+
+    assert_eq!(json(&site.fixture, &["disk", "info", "old/quorum"])["anchored"], true);
+    // The mount cannot read an anchored disk.
+    site.ok("lunfs disk share --undo old/quorum; grep quorum sums");
+    read_back(&site);
 }
 
 #[test_needs(fuse, packers)]
 fn backups_streams_replicas_checksums_and_pools_of_0_5_0_are_read_back() {
     let mut site = Site::new("released");
     site.variables.push(("RESTIC_PASSWORD", "golden"));
-    // The pool has recorded this mount point.
-    site.ok("ln -s /mnt/golden old");
-    let _mount = unpack(&site, "0.5.0", "/mnt/golden");
-    site.ok("lunfs scrub /mnt/golden");
-    assert!(site.ok("lunfs pool list").contains("golden"));
+    let _mount = unpack_pool(&site, "0.5.0");
     read_back(&site);
 }
 
