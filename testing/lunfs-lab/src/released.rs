@@ -20,9 +20,12 @@ pub struct Released {
 pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919", programs: &["lunfs"] };
 /// The last release whose daemon `lunfs restart` must flush first.
 pub const V0_4: Released = Released { version: "0.4.0", commit: "930858b7", programs: &["lunfs"] };
+/// The last release without the feature `anchors`, and without segments in its redo logs.
+pub const V0_5: Released =
+    Released { version: "0.5.0", commit: "9f6b5406", programs: &["lunfs", "lunfs-backup"] };
 /// The last release, whose hosts share a volume with today's.
 pub const LAST: Released =
-    Released { version: "0.5.0", commit: "9f6b5406", programs: &["lunfs", "lunfs-backup"] };
+    Released { version: "0.6.0", commit: "da0de352", programs: &["lunfs", "lunfs-backup"] };
 
 impl Released {
     /// Its checkout, after [`Released::build`].

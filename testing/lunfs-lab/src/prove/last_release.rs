@@ -1,10 +1,11 @@
 //! `last-release`: a host of the last release and one of today share a volume.
 //!
 //! Each version formats a volume. On both volumes every step runs twice, with the roles swapped.
+//! A host of 0.5.0 takes the same steps on a third volume, and a daemon of 0.4.0 is replaced.
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -15,7 +16,7 @@ use super::guest::workers;
 use super::workload::Workload;
 use super::world::{self, Host, World};
 use super::{Measurement, Params, kill_daemon, kill_group, wait_until};
-use crate::released::{LAST, Released, V0_4};
+use crate::released::{LAST, Released, V0_4, V0_5};
 use crate::vm::BOOT_LIMIT;
 
 const IMAGE: &str = "volume.img";
@@ -140,6 +141,27 @@ echo quit >&"${COPROC[1]}"
 wait
 "#;
 
+/// The steps on one volume, with a host of `old` and one of today.
+struct Round {
+    old: &'static Released,
+    is_formatted_by_old: bool,
+    /// That of the guest's export.
+    protocol: &'static str,
+}
+
+const ROUNDS: [Round; 3] = [
+    Round { old: &LAST, is_formatted_by_old: true, protocol: "vhost-user-blk" },
+    Round { old: &LAST, is_formatted_by_old: false, protocol: "nbd" },
+    Round { old: &V0_5, is_formatted_by_old: false, protocol: "vhost-user-blk" },
+];
+
+/// What the rounds have verified.
+#[derive(Default)]
+struct Totals {
+    files: u64,
+    replayed: u64,
+}
+
 /// One version's program, in a world of its own. The images of both worlds are one file.
 struct Version {
     name: &'static str,
@@ -152,54 +174,69 @@ impl Version {
     }
 }
 
-/// Runs all steps on a volume of each version.
+/// Runs all rounds, or those with the release that `--only` names.
 pub fn run(params: &Params) -> Result<Measurement> {
     let today = match &params.binary {
         Some(given) => package::binary(Some(given))?,
         None => world::build("lunfs", params.is_slice)?,
     };
-    let (mut files, mut replayed) = (0, 0);
-    for (formatter, protocol) in [(0, "vhost-user-blk"), (1, "nbd")] {
-        let old = World::with_binary("last-release/old", LAST.program())?;
-        let new = World::with_binary("last-release/new", today.clone())?;
-        let mut versions =
-            [Version { name: LAST.version, world: old }, Version { name: "today", world: new }];
-        versions.rotate_left(formatter);
-        let [a, b] = &versions;
+    let is_chosen = |old: &Released| old.version.contains(params.only.as_deref().unwrap_or(""));
+    ensure!([&LAST, &V0_5, &V0_4].into_iter().any(is_chosen), "--only names no tested release");
+    let mut totals = Totals::default();
+    for round in ROUNDS.iter().filter(|round| is_chosen(round.old)) {
+        round.run(&today, params.seed, &mut totals).context(round.old.version)?;
+    }
+    if is_chosen(&V0_4) {
+        upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
+    }
+    let Totals { files, replayed } = totals;
+    Ok(Measurement {
+        measured: format!(
+            "{files} durable files verified across versions; {replayed} unflushed changes of \
+             guests replayed by today's"
+        ),
+        bound: "every command works, no data is lost, both checks are clean".into(),
+        passed: true,
+    })
+}
+
+impl Round {
+    fn run(&self, today: &Path, seed: u64, totals: &mut Totals) -> Result<()> {
+        let old = World::with_binary("last-release/old", self.old.program())?;
+        let old = Version { name: self.old.version, world: old };
+        let new = World::with_binary("last-release/new", today.into())?;
+        let new = Version { name: "today", world: new };
+        let [a, b] = if self.is_formatted_by_old { [&old, &new] } else { [&new, &old] };
         let mut format = a.world.lunfs(["format", "--label=prove", "--size=4G", "--timing=calm"]);
-        format.args((a.name != LAST.version).then(|| format!("--compat={}", LAST.version)));
-        println!("== formatted by {}", a.name);
+        format.args((!self.is_formatted_by_old).then(|| format!("--compat={}", old.name)));
+        println!("== with {}, formatted by {}", old.name, a.name);
         shell::output(format.arg(a.world.path(IMAGE)))?;
         symlink(a.world.path(IMAGE), b.world.path(IMAGE))?;
         for (number, (one, other)) in (0..).zip([(a, b), (b, a)]) {
             cross_commands(one, other).with_context(|| format!("commands of {}", other.name))?;
-            files += kill_and_recover(one, other, number, params.seed)
+            totals.files += kill_and_recover(one, other, number, seed)
                 .with_context(|| format!("{} is killed", one.name))?;
         }
-        let [old, new] = if formatter == 0 { [a, b] } else { [b, a] };
-        replayed += swap_under_guest([old, new], protocol, params.seed).context(protocol)?;
-        for version in &versions {
+        totals.replayed +=
+            swap_under_guest([&old, &new], self.protocol, seed).context(self.protocol)?;
+        for version in [a, b] {
             version.world.check().context(version.name)?;
         }
-        upgrade(old, new).context("the upgrade")?;
-        versions.into_iter().for_each(|version| version.world.done());
+        replace_daemon(self.old, &new.world).context("the restart")?;
+        if *self.old == V0_5 {
+            upgrade(&old, &new).context("the upgrade")?;
+        }
+        new.world.check()?;
+        old.world.done();
+        new.world.done();
+        Ok(())
     }
-    upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
-    Ok(Measurement {
-        measured: format!(
-            "with {}: {files} durable files verified across versions; {replayed} unflushed changes \
-             of guests replayed by today's",
-            LAST.version
-        ),
-        bound: "every command works, no data is lost, both checks are clean".into(),
-        passed: files > 0,
-    })
 }
 
 /// Runs [`UPGRADE`] on the volume of `new`.
 fn replace_daemon(old: &Released, new: &World) -> Result<()> {
     let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
-    bash.envs((*old == LAST).then_some(("back", "1")));
+    bash.envs((*old != V0_4).then_some(("back", "1")));
     bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
     shell::output(bash.current_dir(new.path(""))).map(drop)
 }
@@ -212,9 +249,8 @@ fn upgrade_from_0_4(today: PathBuf) -> Result<()> {
     world.check().map(|()| world.done())
 }
 
-/// `lunfs upgrade` is refused beside an older host, and keeps such hosts away afterwards.
+/// `lunfs upgrade` is refused beside a host without all features, and keeps such hosts away.
 fn upgrade(old: &Version, new: &Version) -> Result<()> {
-    replace_daemon(&LAST, &new.world)?;
     let (here, older) = (new.mount()?, old.mount()?);
     let ensure_refused = |command: &mut Command, reason: &str| {
         let output = command.output()?;
@@ -229,8 +265,7 @@ fn upgrade(old: &Version, new: &Version) -> Result<()> {
     ensure!(reply["changed"] == true, "{reply}");
     let mut mount = old.world.lunfs(["mount"]);
     ensure_refused(mount.arg(old.world.path(IMAGE)).arg(point), "unsupported features")?;
-    new.world.unmount(here)?;
-    new.world.check()
+    new.world.unmount(here)
 }
 
 /// Runs [`COMMANDS`] and an unmount with the program of `other` against the daemon of `one`.
@@ -271,6 +306,7 @@ fn kill_and_recover(victim: &Version, survivor: &Version, number: u32, seed: u64
     survivor.world.clear_mount(&dying)?;
     let returned = victim.mount()?;
     let files = cut.verify(&living)?.files + continuing.verify(&returned)?.files;
+    ensure!(files > 0, "no file was verified");
     victim.world.unmount(returned)?;
     survivor.world.unmount(living)?;
     println!("{} has recovered {}: {files} files verified", survivor.name, victim.name);
@@ -289,7 +325,8 @@ fn wait_for_operations(workload: &mut Workload) -> Result<()> {
 
 /// Swaps the versions under a guest that rarely flushes and reads every write back. The old daemon
 /// is killed until the new one has replayed its redo log, and the new one ends in order. At last
-/// that is killed too, and the old one must refuse the guest (R47). Returns the replayed changes.
+/// that is killed too. The last release must then resume the guest, and 0.5.0 must refuse it (R47).
+/// Returns the replayed changes.
 fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64) -> Result<u64> {
     let boot = vm::boot_images(&old.world, &[])?;
     let mut host = old.mount()?;
@@ -330,11 +367,15 @@ fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64
 
     kill_daemon::kill_and_clear(&new.world, &mut host)?;
     host = serve(old)?;
-    wait_until("the refusal", || {
-        // It fails if it has such a finding.
-        let status = old.world.lunfs(["status", "--json"]).arg(&host.point).output()?;
-        Ok(String::from_utf8_lossy(&status.stdout).contains("guest_refused"))
-    })?;
+    if old.name == V0_5.version {
+        wait_until("the refusal", || {
+            // It fails if it has such a finding.
+            let status = old.world.lunfs(["status", "--json"]).arg(&host.point).output()?;
+            Ok(String::from_utf8_lossy(&status.stdout).contains("guest_refused"))
+        })?;
+    } else {
+        workers::wait_for_steps(&mut vm, 20).context("after the old version's replay")?;
+    }
     drop(vm);
     end_under_guest(old, host)?;
     Ok(replayed)

@@ -9,7 +9,7 @@ use super::{
     last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
     simulator, stop, suites, tools, torture, vmfs, vmware, watch,
 };
-use crate::released::{FIRST, LAST, V0_4};
+use crate::released::{FIRST, LAST, V0_4, V0_5};
 
 /// An entry of [`scenarios`].
 pub struct Scenario {
@@ -276,6 +276,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
             Prerequisite::Loop,
             Prerequisite::Guest,
             Prerequisite::Program(&FIRST),
+            Prerequisite::Program(&V0_5),
             Prerequisite::Program(&LAST),
         ],
         run: package::run,
@@ -289,14 +290,15 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "last-release",
-        about: "hosts of the last release and of today share a volume, its guests and commands",
-        plan: Plan::takes(8),
+        about: "hosts of the last releases and of today share a volume, its guests and commands",
+        plan: Plan::takes(12),
         needs: &[
             Prerequisite::Root,
             Prerequisite::Fuse,
             Prerequisite::Qemu,
             Prerequisite::Guest,
             Prerequisite::Program(&V0_4),
+            Prerequisite::Program(&V0_5),
             Prerequisite::Program(&LAST),
         ],
         run: last_release::run,
