@@ -15,11 +15,11 @@ use xtask::shell;
 
 use super::find::{Point, find};
 use super::rewrite::{Edits, Id, Rewritten};
-use super::sources::{CORE, Sources, TESTS};
+use super::sources::{CORE, RULES, Sources, TESTS};
 use super::unit::UnitTests;
-use super::{Options, hash, work_dir};
+use super::{Options, Suite, hash, work_dir};
 
-/// Path prefixes of the code that is mutated: the code in which a bug loses data.
+/// Path prefixes of the core's code in which a bug loses data. It is mutated, as are all rules.
 const CHANGED: &[&str] = &[
     // Journal and allocation.
     "device/",
@@ -27,6 +27,7 @@ const CHANGED: &[&str] = &[
     "journal/",
     "store/",
     // Recovery and locks.
+    "intent/",
     "join",
     "leave.rs",
     "lock/",
@@ -39,6 +40,8 @@ const CHANGED: &[&str] = &[
     "chain/",
     "data/",
     "inode/",
+    "log_buffer",
+    "map_cache",
     "vdisk/merge",
     // Exports.
     "export/",
@@ -48,31 +51,36 @@ const CHECK_ROUNDS_MAX: u32 = 20;
 const SWITCH: &str = include_str!("switch.rs");
 
 pub struct Build {
-    /// Fingerprint of the core's code and of the meaning of the ids.
-    pub core: u64,
-    /// Fingerprint of `core` and of the set of switches.
+    /// Fingerprint of the rules, the core and the meaning of the ids.
+    pub code: u64,
+    /// Fingerprint of `code` and of the set of switches.
     pub switches: u64,
     /// Mutations that do not compile.
     pub rejected: BTreeSet<Id>,
-    pub tests: Option<PathBuf>,
-    pub simulator: Option<PathBuf>,
+    /// The executable of each selected suite.
+    pub executables: Vec<(Suite, PathBuf)>,
 }
 
 /// All points, ordered by id. Ids depend on the code only, not on comments or on the selection.
 pub fn points(sources: &Sources) -> Result<Vec<Point>> {
     for prefix in CHANGED {
-        let exists = sources.core().any(|(path, _)| path[CORE.len()..].starts_with(prefix));
+        let exists = sources.code().any(|(path, _)| is_in_core(path, prefix));
         ensure!(exists, "no file matches {CORE}{prefix}; update CHANGED in {}", file!());
     }
     let mut points = Vec::new();
-    for (path, text) in sources.core() {
-        let is_changed = CHANGED.iter().any(|prefix| path[CORE.len()..].starts_with(prefix));
+    for (path, text) in sources.code() {
+        let is_changed =
+            path.starts_with(RULES) || CHANGED.iter().any(|prefix| is_in_core(path, prefix));
         if is_changed && !path.contains("/tests") {
             let first = Id::try_from(points.len() + 1)?;
             points.extend(find(path, text, first, &|_| false, &mut Edits::default())?);
         }
     }
     Ok(points)
+}
+
+fn is_in_core(path: &str, prefix: &str) -> bool {
+    path.strip_prefix(CORE).is_some_and(|path| path.starts_with(prefix))
 }
 
 /// Mutations that an earlier build rejected, in files that have not changed since.
@@ -92,7 +100,7 @@ fn save_rejected(sources: &Sources, points: &[Point], ids: &BTreeSet<Id>) -> Res
     Ok(fs::write(work_dir().join("rejected"), text)?)
 }
 
-/// Builds the tests and the simulator with switches for at least the `wanted` points that compile.
+/// Builds the selected suites with switches for at least the `wanted` points that compile.
 pub fn build(
     sources: &Sources,
     points: &[Point],
@@ -100,7 +108,7 @@ pub fn build(
     options: &Options,
 ) -> Result<Build> {
     let keys: Vec<String> = points.iter().map(Point::key).collect();
-    let core = hash((sources.fingerprint(&[CORE]), keys, SWITCH));
+    let code = hash((sources.fingerprint(&[RULES, CORE]), keys, SWITCH));
     let wanted: BTreeSet<Id> = wanted.iter().map(|point| point.id).collect();
     let mut rejected = rejected(sources, points);
     copy_workspace(sources)?;
@@ -112,44 +120,52 @@ pub fn build(
     let previous =
         serde_json::from_slice::<(u64, BTreeSet<Id>)>(&fs::read(&manifest).unwrap_or_default());
     let switches = match previous {
-        Ok((code, built)) if code == core && (&wanted - &rejected).is_subset(&built) => built,
+        Ok((old, built)) if old == code && (&wanted - &rejected).is_subset(&built) => built,
         _ => {
             fs::write(&manifest, [])?;
             let switches = instrument(sources, points, &wanted, &mut rejected)?;
-            fs::write(&manifest, json!([core, switches]).to_string())?;
+            fs::write(&manifest, json!([code, switches]).to_string())?;
             switches
         }
     };
 
-    // One invocation for both, so that cargo unifies features and builds the core once.
-    let mut arguments = vec!["build", "-p", "lunfs-core-tests", "-p", "lunfs-sim"];
-    if !options.simulator_only {
-        arguments.extend(["--test", "mutated"]);
-    }
-    if options.seeds + options.long_seeds > 0 {
-        arguments.extend(["--bin", "lunfs-sim"]);
-    }
-    let messages = cargo(&arguments)?;
-    ensure!(errors(&messages).is_empty(), "the copy does not build:\n{}", render(&messages));
-    let executable = |name: &str| {
-        let mut artifacts = messages.iter().filter(|message| message["target"]["name"] == name);
-        artifacts.find_map(|artifact| artifact["executable"].as_str()).map(PathBuf::from)
-    };
-    let (tests, simulator) = (executable("mutated"), executable("lunfs-sim"));
-    Ok(Build { core, switches: hash((core, switches)), rejected, tests, simulator })
+    let executables = options.suites.iter().map(|suite| Ok((*suite, executable(*suite)?)));
+    let executables = executables.collect::<Result<_>>()?;
+    Ok(Build { code, switches: hash((code, switches)), rejected, executables })
 }
 
-/// Rewrites the core until it compiles. Returns the points that have a switch.
+/// Builds the executable of a suite.
+fn executable(suite: Suite) -> Result<PathBuf> {
+    // The same packages for each target, so that cargo unifies features and builds the core once.
+    let above_core = "build -p lunfs-core-tests -p lunfs-model -p lunfs-sim";
+    let arguments = match suite {
+        Suite::Rules => "test --no-run -p lunfs-rules --lib".to_owned(),
+        Suite::Core => format!("{above_core} --test mutated"),
+        Suite::Model => format!("{above_core} --test slice"),
+        Suite::Simulator | Suite::Ha => format!("{above_core} --bin lunfs-sim"),
+    };
+    let messages = cargo(&arguments.split(' ').collect::<Vec<_>>())?;
+    ensure!(errors(&messages).is_empty(), "the copy does not build:\n{}", render(&messages));
+    // Cargo also builds the programs of a package whose integration test is selected.
+    let is_test = !matches!(suite, Suite::Simulator | Suite::Ha);
+    let mut artifacts = messages.iter().filter(|message| message["profile"]["test"] == is_test);
+    let path = artifacts.find_map(|artifact| artifact["executable"].as_str());
+    path.map(PathBuf::from).with_context(|| format!("`cargo {arguments}` has built no executable"))
+}
+
+/// Rewrites the rules and the core until they compile. Returns the points that have a switch.
 fn instrument(
     sources: &Sources,
     points: &[Point],
     wanted: &BTreeSet<Id>,
     rejected: &mut BTreeSet<Id>,
 ) -> Result<BTreeSet<Id>> {
+    let mutates_core = wanted.iter().any(|id| points[*id as usize - 1].file.starts_with(CORE));
+    let package = if mutates_core { "lunfs-core" } else { "lunfs-rules" };
     for _ in 0..CHECK_ROUNDS_MAX {
         let switches = wanted - rejected;
-        let files = write_core(sources, points, &switches)?;
-        let messages = cargo(&["check", "-p", "lunfs-core"])?;
+        let files = write_code(sources, points, &switches)?;
+        let messages = cargo(&["check", "-p", package])?;
         let errors = errors(&messages);
         if errors.is_empty() {
             return Ok(switches);
@@ -163,7 +179,7 @@ fn instrument(
     bail!("the compiler still rejects mutations after {CHECK_ROUNDS_MAX} rounds")
 }
 
-/// Copies everything but the core's code, and removes files that the workspace no longer has.
+/// Copies all but the rules and the core, and removes files that the workspace no longer has.
 fn copy_workspace(sources: &Sources) -> Result<()> {
     let listing = work_dir().join("files");
     for path in fs::read_to_string(&listing).unwrap_or_default().lines() {
@@ -179,35 +195,40 @@ fn copy_workspace(sources: &Sources) -> Result<()> {
             write(path, str::from_utf8(bytes)?.replace("name = \"all\"", "name = \"mutated\""))?;
         } else if path.strip_prefix(TESTS) == Some("main.rs") {
             write(path, [bytes, &b"mod unit;\n"[..]].concat())?;
-        } else if !(path.starts_with(CORE) && path.ends_with(".rs")) {
+        } else if !((path.starts_with(RULES) || path.starts_with(CORE)) && path.ends_with(".rs")) {
             write(path, bytes)?;
         }
     }
     Ok(())
 }
 
-fn write_core<'a>(
+fn write_code<'a>(
     sources: &'a Sources,
     points: &[Point],
     switches: &BTreeSet<Id>,
 ) -> Result<BTreeMap<&'a str, Rewritten>> {
-    let (mut files, mut unit_tests) = (BTreeMap::new(), UnitTests::default());
-    let lib = format!("{CORE}lib.rs");
-    for (path, text) in sources.core().filter(|(path, _)| *path != lib) {
+    let mut files = BTreeMap::new();
+    let mut unit_tests = UnitTests::default();
+    for (path, text) in sources.code().filter(|(path, _)| !path.ends_with("/src/lib.rs")) {
         let mut edits = Edits::default();
         if let Some(first) = points.iter().find(|point| point.file == path) {
             find(path, text, first.id, &|id| switches.contains(&id), &mut edits)?;
         }
-        unit_tests.expose(&path[CORE.len()..], text, &mut edits)?;
+        if let Some(path) = path.strip_prefix(CORE) {
+            unit_tests.expose(path, text, &mut edits)?;
+        }
         let rewritten = edits.apply(text);
         write(path, &rewritten.text)?;
         files.insert(path, rewritten);
     }
-    let text = str::from_utf8(&sources.files[&lib])?;
     // These lints reject mutated constant expressions, and `cargo check` does not run them.
     let allow = "#![allow(warnings, arithmetic_overflow, unconditional_panic)]";
-    write(&lib, format!("{allow} {text}mod switch;\n{}", unit_tests.runner()))?;
-    write(format!("{CORE}switch.rs"), SWITCH)?;
+    let end_of_core = format!("use lunfs_rules::switch;\n{}", unit_tests.runner());
+    for (source, end) in [(RULES, "pub mod switch;\n"), (CORE, &end_of_core)] {
+        let lib = format!("{source}lib.rs");
+        write(&lib, format!("{allow} {}{end}", str::from_utf8(&sources.files[&lib])?))?;
+    }
+    write(format!("{RULES}switch.rs"), SWITCH)?;
     write(format!("{TESTS}unit.rs"), unit_tests.callers())?;
     Ok(files)
 }

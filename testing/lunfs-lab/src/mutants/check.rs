@@ -1,4 +1,4 @@
-//! Checks and their baseline. A check is one process: a core test or a few simulator worlds.
+//! Checks and their baseline. A check is one process: a test or a few seeds of the simulator.
 //! Checks are deterministic, so one that does not reach a mutation cannot catch it.
 
 use std::collections::HashMap;
@@ -15,18 +15,18 @@ use super::build::Build;
 use super::history::History;
 use super::process::{self, Exit};
 use super::rewrite::Id;
-use super::sources::{Sources, TESTS};
-use super::{Options, hash, parallel_map, work_dir};
+use super::sources::{RULES, Sources, TESTS};
+use super::{Options, Suite, hash, parallel_map, work_dir};
 
-/// Dependencies of every check, apart from the core.
+/// Dependencies of every check, apart from the rules and the core.
 const COMMON: &[&str] = &[
     "crates/shared/lunfs-format/src/",
-    "crates/shared/lunfs-rules/src/",
     "crates/daemon/lunfs-check/src/",
     "testing/lunfs-testkit/src/",
     "Cargo.lock",
 ];
 const SHORT_WORLDS_PER_CHECK: usize = 4;
+const HA_SEEDS_PER_CHECK: usize = 20;
 
 #[derive(Clone)]
 pub struct Check {
@@ -77,38 +77,68 @@ pub fn baseline(sources: &Sources, build: &Build, options: &Options) -> Result<V
 }
 
 fn list(sources: &Sources, build: &Build, options: &Options) -> Result<Vec<Check>> {
-    let common = (build.core, sources.fingerprint(COMMON));
-    let check = |executable: &Path, name: &str, arguments: &str, code: &[&str]| Check {
-        name: name.to_owned(),
-        executable: executable.to_owned(),
-        arguments: arguments.split(' ').map(str::to_owned).collect(),
-        is_simulator: build.simulator.as_deref() == Some(executable),
-        fingerprint: hash((name, common, sources.fingerprint(code))),
-        cost: Duration::ZERO,
-        reached: Vec::new(),
-    };
+    let common = (build.code, sources.fingerprint(COMMON));
     let mut checks = Vec::new();
-    if let Some(tests) = &build.tests {
-        let names = shell::output(&mut shell::command(tests, ["--list", "--format", "terse"]))?;
-        for name in names.lines().filter_map(|line| line.strip_suffix(": test")) {
-            if options.tests.is_empty() || options.tests.iter().any(|part| name.contains(part)) {
-                let module = format!("{TESTS}{}", name.split("::").next().unwrap_or_default());
-                let support = format!("{TESTS}support/");
-                checks.push(check(tests, name, &format!("--exact {name}"), &[&module, &support]));
-            }
-        }
-    }
-    if let Some(simulator) = &build.simulator {
-        let kind = if options.guests { "--guests" } else { "--short" };
-        let short = (0..options.seeds)
-            .step_by(SHORT_WORLDS_PER_CHECK)
-            .map(|seed| format!("{kind} --from {seed} --seeds {SHORT_WORLDS_PER_CHECK}"));
-        for worlds in short.chain((0..options.long_seeds).map(|seed| format!("--seed {seed}"))) {
-            let (name, arguments) = (format!("lunfs-sim {worlds}"), worlds + " --no-shrink");
-            checks.push(check(simulator, &name, &arguments, &["testing/lunfs-sim/src/"]));
+    for (suite, executable) in &build.executables {
+        let runs = match suite {
+            Suite::Rules | Suite::Core | Suite::Model => tests(executable, options)?,
+            Suite::Simulator => worlds(options),
+            Suite::Ha => seed_ranges("ha", options.ha_seeds, HA_SEEDS_PER_CHECK).collect(),
+        };
+        let is_simulator = matches!(suite, Suite::Simulator | Suite::Ha);
+        for run in runs {
+            let (name, arguments) = match is_simulator {
+                true => (format!("lunfs-sim {run}"), run),
+                false => (run.clone(), format!("--exact {run}")),
+            };
+            checks.push(Check {
+                fingerprint: hash((suite, &name, common, own_code(sources, *suite, &name))),
+                name,
+                executable: executable.clone(),
+                arguments: arguments.split(' ').map(str::to_owned).collect(),
+                is_simulator,
+                cost: Duration::ZERO,
+                reached: Vec::new(),
+            });
         }
     }
     Ok(checks)
+}
+
+/// The names of the selected tests of an executable.
+fn tests(executable: &Path, options: &Options) -> Result<Vec<String>> {
+    let listing = shell::output(&mut shell::command(executable, ["--list", "--format", "terse"]))?;
+    let is_selected = |name: &&str| {
+        options.tests.is_empty() || options.tests.iter().any(|part| name.contains(part))
+    };
+    let names = listing.lines().filter_map(|line| line.strip_suffix(": test"));
+    Ok(names.filter(is_selected).map(str::to_owned).collect())
+}
+
+/// The simulator's arguments for each check of the file system.
+fn worlds(options: &Options) -> Vec<String> {
+    let kinds = options.worlds.iter();
+    let short = kinds.flat_map(|flags| seed_ranges(flags, options.seeds, SHORT_WORLDS_PER_CHECK));
+    let long = (0..options.long_seeds).map(|seed| format!("--seed {seed}"));
+    short.chain(long).map(|arguments| arguments + " --no-shrink").collect()
+}
+
+fn seed_ranges(prefix: &str, seeds: u64, per_check: usize) -> impl Iterator<Item = String> {
+    let firsts = (0..seeds).step_by(per_check);
+    firsts.map(move |first| format!("{prefix} --from {first} --seeds {per_check}"))
+}
+
+/// Fingerprint of the code that a check has apart from [`COMMON`].
+fn own_code(sources: &Sources, suite: Suite, name: &str) -> u64 {
+    match suite {
+        Suite::Rules => sources.fingerprint(&[RULES]),
+        Suite::Core => {
+            let module = format!("{TESTS}{}", name.split("::").next().unwrap_or_default());
+            sources.fingerprint(&[&module, &format!("{TESTS}support/")])
+        }
+        Suite::Model => sources.fingerprint(&["testing/lunfs-model/"]),
+        Suite::Simulator | Suite::Ha => sources.fingerprint(&["testing/lunfs-sim/src/"]),
+    }
 }
 
 impl Check {

@@ -22,9 +22,9 @@ pub struct Annotation {
     pub reason: String,
 }
 
-/// All annotations of the core. Fails if one matches no mutation.
+/// All annotations. Fails if one matches no mutation.
 pub fn annotations(sources: &Sources, points: &[Point]) -> Result<Vec<Annotation>> {
-    let all: Vec<_> = sources.core().flat_map(|(file, text)| parse(file, text)).collect();
+    let all: Vec<_> = sources.code().flat_map(|(file, text)| parse(file, text)).collect();
     let stale: Vec<String> = all
         .iter()
         .filter(|annotation| !points.iter().any(|point| annotation.covers(point)))

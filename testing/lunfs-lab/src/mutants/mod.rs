@@ -1,8 +1,8 @@
-//! `cargo xtask mutants`: mutation testing of the core's safety code against its tests and the
-//! simulator.
+//! `cargo xtask mutants`: mutation testing of lunfs-rules and of the core's safety code, against
+//! their tests, the model and the simulator.
 //!
 //! ```text
-//! find, rewrite, build   one copy of the core, with a run-time switch for each mutation
+//! find, rewrite, build   one copy of both crates, with a run-time switch for each mutation
 //! check                  baseline: the cost of each check, and the points that it reaches
 //! coverage               the branches that no check takes
 //! judge                  runs the checks that reach a mutation until one fails
@@ -37,7 +37,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use xtask::{TaskResult, root};
 
@@ -46,6 +46,24 @@ use find::Point;
 use judge::Verdict;
 use rewrite::Id;
 use sources::Sources;
+
+/// Path prefixes of the code in which every survivor has been judged, so that a new one fails.
+const JUDGED: &[&str] = &[];
+
+/// A source of checks.
+#[derive(Clone, Copy, Hash, ValueEnum)]
+enum Suite {
+    /// The unit tests of lunfs-rules
+    Rules,
+    /// The unit and integration tests of the core
+    Core,
+    /// The tests of the model's cases
+    Model,
+    /// The simulator of the file system
+    Simulator,
+    /// The simulator of HA
+    Ha,
+}
 
 /// Selects the mutations and the checks.
 #[derive(Args)]
@@ -67,18 +85,21 @@ pub struct Options {
     /// List the branches that no check takes, instead of judging mutations
     #[arg(long, conflicts_with = "sample")]
     coverage: bool,
-    /// Number of short simulator worlds
+    /// Build and run only these checks
+    #[arg(long, value_delimiter = ',', default_value = "rules,core,model,simulator,ha")]
+    suites: Vec<Suite>,
+    /// Number of short simulator worlds of each kind
     #[arg(long, value_name = "N", default_value_t = 300)]
     seeds: u64,
-    /// Give each of them guests on exports
-    #[arg(long)]
-    guests: bool,
+    /// The simulator's flags for one kind, such as "--short --intents"; may be repeated
+    #[arg(long, value_name = "FLAGS", allow_hyphen_values = true, default_value = "--short")]
+    worlds: Vec<String>,
     /// Number of full-length simulator worlds
     #[arg(long, value_name = "N", default_value_t = 0)]
     long_seeds: u64,
-    /// Judge by the simulator alone
-    #[arg(long, conflicts_with = "tests")]
-    simulator_only: bool,
+    /// Number of seeds of the simulator of HA
+    #[arg(long, value_name = "N", default_value_t = 400)]
+    ha_seeds: u64,
     /// Run only tests whose names contain one of these strings
     #[arg(long, value_name = "STRINGS", value_delimiter = ',')]
     tests: Vec<String>,
@@ -91,9 +112,6 @@ pub struct Options {
     /// Survivors to enable in one run; with 1, none can mask another
     #[arg(long, value_name = "N", default_value_t = 48)]
     batch: usize,
-    /// Pass if this share is caught or equivalent
-    #[arg(long, value_name = "PERCENT", default_value_t = 100)]
-    at_least: usize,
     /// Number of concurrent checks
     #[arg(long, value_name = "N", default_value_t = 1)]
     jobs: usize,
@@ -158,10 +176,12 @@ impl Options {
         points.sort_by_key(|point| (&point.file, point.line, point.id));
         points
     }
+}
 
-    fn is_enough(&self, accepted: usize, total: usize) -> bool {
-        (total > 0 || self.seconds.is_some()) && 100 * accepted >= self.at_least * total
-    }
+/// Whether this outcome of a mutation in `file` fails the run.
+fn is_finding(outcome: &str, file: &str) -> bool {
+    let is_judged = JUDGED.iter().any(|prefix| file.starts_with(prefix));
+    outcome == "stale" || (is_judged && matches!(outcome, "missed" | "unreached"))
 }
 
 fn report(
@@ -172,6 +192,7 @@ fn report(
 ) -> TaskResult {
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut rows = Vec::new();
+    let mut findings = 0;
     println!();
     for (point, verdict) in points.iter().zip(verdicts) {
         let annotation = annotations.iter().find(|annotation| annotation.covers(point));
@@ -189,7 +210,10 @@ fn report(
                 (outcome, format!("passed {passed} of the {reaching} checks that reach it"))
             }
         };
-        if outcome != "caught" {
+        if is_finding(outcome, &point.file) {
+            findings += 1;
+            println!("FINDING: {} {}\n    {detail}", outcome.to_uppercase(), point.name());
+        } else if outcome != "caught" {
             println!("{} {}\n    {detail}", outcome.to_uppercase(), point.name());
         }
         *counts.entry(outcome).or_default() += 1;
@@ -203,15 +227,14 @@ fn report(
             .map(|outcome| counts.get(outcome).copied().unwrap_or(0));
     let (caught, total) = (caught + stale, points.len() - undecided);
     println!(
-        "mutants: {caught} of {total} caught ({} %), {equivalent} equivalent, {missed} missed, \
-         {unreached} not reached; {undecided} undecided, {stale} stale annotations",
-        100 * caught / total.max(1),
+        "mutants: {caught} of {total} caught, {equivalent} equivalent, {missed} missed, \
+         {unreached} not reached; {undecided} undecided, {stale} stale annotations; \
+         {findings} findings"
     );
     if options.json {
         println!("{}", Value::from(rows));
     }
-    let has_passed = stale == 0 && options.is_enough(caught + equivalent, total);
-    if has_passed { TaskResult::Passed } else { TaskResult::Failed }
+    if findings == 0 { TaskResult::Passed } else { TaskResult::Failed }
 }
 
 /// Holds the mutated copy and all cached results.

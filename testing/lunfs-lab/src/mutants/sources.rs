@@ -10,6 +10,7 @@ use super::hash;
 
 /// Starts the annotation of a mutation that cannot make a difference.
 pub const MARKER: &str = "// Equivalent mutation";
+pub const RULES: &str = "crates/shared/lunfs-rules/src/";
 pub const CORE: &str = "crates/daemon/lunfs-core/src/";
 pub const TESTS: &str = "crates/daemon/lunfs-core/tests/";
 
@@ -30,11 +31,12 @@ impl Sources {
         Ok(Sources { files, fingerprints })
     }
 
-    /// Path and text of each source file of the core.
-    pub fn core(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.files
-            .iter()
-            .filter(|(path, _)| path.starts_with(CORE) && path.ends_with(".rs"))
+    /// Path and text of each source file of the rules, then of the core.
+    pub fn code(&self) -> impl Iterator<Item = (&str, &str)> {
+        [RULES, CORE]
+            .into_iter()
+            .flat_map(|source| self.files.iter().filter(move |(path, _)| path.starts_with(source)))
+            .filter(|(path, _)| path.ends_with(".rs"))
             .filter_map(|(path, bytes)| Some((path.as_str(), str::from_utf8(bytes).ok()?)))
     }
 

@@ -1,5 +1,5 @@
 //! Run-time switches for the mutations. This file is compiled only into the mutated copy of
-//! lunfs-core.
+//! lunfs-rules, from which the core imports it.
 //!
 //! `LUNFS_MUTANT=N,M` enables mutations N and M. `LUNFS_REACHED=FILE` appends the id of each point
 //! to the file, as four bytes, when it is first reached. A mutation counts as reached only where it

@@ -340,7 +340,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "mutations",
-        about: "tests and simulator catch generated mutations of the safety code",
+        about: "a sample of generated mutations of the safety code has no finding",
         plan: Plan::takes(10).whole(120),
         needs: &[],
         run: mutations::run,

@@ -1,27 +1,25 @@
-//! `mutations`: the core's tests and a short swarm catch a sample of generated mutations.
+//! `mutations`: a sample of generated mutations has no finding.
 
 use anyhow::Result;
 use xtask::shell;
 
 use super::{Measurement, Params};
 
-/// Arguments of `cargo xtask mutants`, and the percentage that must be caught.
-const WHOLE: (&str, u32) = ("--sample 320 --seed 1 --slowest 3", 95);
-/// A subset of the same sample. It skips the slower tests, and a change of the core draws some new
-/// mutations, so its bound is lower.
-const SAMPLE: (&str, u32) = ("--sample 30 --seed 1 --slowest 1 --seeds 40", 75);
+/// Arguments of `cargo xtask mutants`.
+const WHOLE: &str = "--sample 320 --seed 1 --slowest 3";
+/// A subset of the same sample, without the slower checks.
+const SAMPLE: &str = "--sample 30 --seed 1 --slowest 1 --seeds 40";
 
-/// Runs `cargo xtask mutants`, which fails below the bound.
+/// Runs `cargo xtask mutants`, which lists the survivors.
 pub fn run(params: &Params) -> Result<Measurement> {
-    let (arguments, percent) = if params.is_whole { WHOLE } else { SAMPLE };
-    let mut mutants =
-        shell::command(crate::own_program(), ["mutants", "--jobs", "2", "--at-least"]);
-    let output = mutants.arg(percent.to_string()).args(arguments.split(' ')).output()?;
+    let arguments = if params.is_whole { WHOLE } else { SAMPLE };
+    let mut mutants = shell::command(crate::own_program(), ["mutants", "--jobs", "2"]);
+    let output = mutants.args(arguments.split(' ')).output()?;
     let report = String::from_utf8_lossy(&output.stdout);
     println!("{report}{}", String::from_utf8_lossy(&output.stderr));
     Ok(Measurement {
         measured: report.lines().last().unwrap_or_default().to_owned(),
-        bound: format!("{percent} % caught or equivalent"),
+        bound: "no stale annotation, and no survivor in judged code".to_owned(),
         passed: output.status.success(),
     })
 }

@@ -31,7 +31,7 @@ pub enum Search {
     Inputs,
     /// The fuzz targets under libFuzzer; needs a C++ compiler
     Fuzz,
-    /// A sample of mutations of the core
+    /// A sample of mutations of the core and the rules
     Mutations,
     /// Slices of the scenarios; needs root
     Scenarios,
@@ -140,9 +140,8 @@ impl Search {
     }
 }
 
-/// The slower tests are skipped, so the bound is lower than that of `prove mutations --whole`.
 fn mutants(seed: u64, jobs: u32) -> String {
-    format!("mutants --sample 60 --seed {seed} --slowest 1 --seeds 40 --at-least 75 --jobs {jobs}")
+    format!("mutants --sample 60 --seed {seed} --slowest 1 --seeds 40 --jobs {jobs}")
 }
 
 impl Trial {
