@@ -60,3 +60,18 @@ impl FileStep {
         matches!(self, Copy | Withdraw | Compare | Commit).then_some(Undo)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::FileStep::*;
+    use super::*;
+
+    #[test]
+    fn a_move_is_undone_only_until_its_commit() {
+        let steps: Vec<_> =
+            std::iter::successors(Some(Copy), |step| step.after_success()).collect();
+        assert_eq!(steps, [Copy, Withdraw, Compare, Commit, Publish, Delete]);
+        assert_eq!([Commit, Publish].map(FileStep::after_failure), [Some(Undo), None]);
+        assert_eq!([false, true].map(FileStep::after_undo), [Discard, Publish]);
+    }
+}

@@ -104,3 +104,34 @@ impl Stage {
         self == Stage::Arriving && !disk_has_role
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::MoveStep::*;
+    use super::*;
+
+    #[test]
+    fn a_committed_move_continues_in_its_pause() {
+        assert_eq!([false, true].map(MoveStep::first), [Copy, Name]);
+        let rest = std::iter::successors(Some(Name), |step| step.after(Outcome::Done));
+        let rest: Vec<_> = rest.map(|step| (step, step.is_in_pause())).collect();
+        assert_eq!(
+            rest,
+            [(Name, true), (Pass, true), (Open, true), (Export, true), (Retire, false)]
+        );
+    }
+
+    #[test]
+    fn only_settled_clients_are_served_and_none_arrive_at_an_open_disk() {
+        for (stage, disk_has_role, may_serve, is_too_late) in [
+            (Stage::Settled, false, true, false),
+            (Stage::Settled, true, false, false),
+            (Stage::Left, false, false, false),
+            (Stage::Arriving, true, false, false),
+            (Stage::Arriving, false, false, true),
+        ] {
+            assert_eq!(stage.may_serve(disk_has_role), may_serve, "{stage:?}");
+            assert_eq!(stage.is_too_late(disk_has_role), is_too_late, "{stage:?}");
+        }
+    }
+}

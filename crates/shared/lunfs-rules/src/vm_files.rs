@@ -68,11 +68,28 @@ mod tests {
             ("pve/dump/vzdump-qemu-100.vma.zst", [true, false]),
             ("template/cache/debian.tar.zst", [true, false]),
             ("dump/database.sql", [false, false]),
+            ("app/vzdump-notes", [false, false]),
+            ("web_VARS", [true, false]),
+            ("vm-web-cloudinit.qcow2", [true, false]),
             ("app/cache/index", [false, false]),
             ("ubuntu-cloudinit.qcow2", [true, false]),
         ] {
             let name = Path::new(name);
             assert_eq!([is_of_vm(name), is_medium(name)], wanted, "{name:?}");
+        }
+    }
+
+    #[test]
+    fn media_and_saved_states_are_no_disk_images() {
+        for (name, wanted) in [
+            ("vm-100-disk-0.raw", [true, false]),
+            ("real-state-db.qcow2", [true, false]),
+            ("vm-100-state-one.raw", [false, false]),
+            ("vm-100-cloudinit.qcow2", [false, false]),
+            ("web.xml", [false, true]),
+        ] {
+            let name = Path::new(name);
+            assert_eq!([is_disk_image(name), is_definition(name)], wanted, "{name:?}");
         }
     }
 }

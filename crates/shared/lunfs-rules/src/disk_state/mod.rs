@@ -73,3 +73,42 @@ impl Fact {
         cause.replace("PROCESS", &process)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use lunfs_format::{Incarnation, SlotNo};
+
+    use super::*;
+
+    fn fact(condition: Condition, is_local: bool) -> Fact {
+        let host = Holder { slot: SlotNo(3), incarnation: Incarnation(1) };
+        Fact { condition, user: Some(User { host, is_local, name: None, pid: 7 }) }
+    }
+
+    #[test]
+    fn a_refusal_names_the_first_condition_that_stands_in_the_way() {
+        let facts = [Condition::OpenHere, Condition::Locked, Condition::Thick];
+        let state = DiskState { facts: facts.map(|condition| fact(condition, true)).into() };
+        assert_eq!(state.admit(Operation::Delete), Err(&state.facts[1]));
+        assert_eq!(state.admit(Operation::Read), Ok(()));
+    }
+
+    #[test]
+    fn damage_prevents_a_write_but_no_deletion() {
+        assert!(Operation::Delete.tolerates_damage());
+        assert!(!Operation::Write.tolerates_damage());
+    }
+
+    #[test]
+    fn a_fact_names_its_host_or_process() {
+        for (condition, is_local, text) in [
+            (Condition::WrittenHere, true, "the disk is in use on this host"),
+            (Condition::Locked, true, "the disk is locked by process 7 (\"qemu\")"),
+            (Condition::Locked, false, "the disk is locked by process 7 on the host in slot 3"),
+        ] {
+            let fact = fact(condition, is_local);
+            assert_eq!(fact.describe(|_| Some("qemu".into())), text);
+            assert_eq!(fact.is_local(), is_local);
+        }
+    }
+}

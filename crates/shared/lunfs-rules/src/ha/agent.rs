@@ -183,6 +183,7 @@ impl AgentTick<'_> {
     /// Two machines may have followed different plans, so rules are checked again with the locks.
     fn start_queued(&mut self) {
         let is_start = |job: &&Job| **job == Job::Start;
+        // Equivalent mutation (with false): the early return only saves work.
         let mut hosts = if self.agent.queue.is_empty() { return } else { self.view.hosts() };
         hosts.retain(|name, _| !self.agent.queue.contains(name));
         while !self.agent.queue.is_empty()
@@ -206,6 +207,7 @@ impl AgentTick<'_> {
     /// Compares the definitions that have changed here with the stored ones, unless a domain runs
     /// elsewhere or is about to start. Few at a time, since an agent begins with all.
     fn reconcile(&mut self) {
+        // Equivalent mutation (with false): the early return only saves work.
         let hosts = if self.observation.changed.is_empty() { return } else { self.view.hosts() };
         for name in &self.observation.changed {
             let found = self.observation.found.get(name);
@@ -241,6 +243,7 @@ impl AgentTick<'_> {
         if let Some(local) = self.agent.local.get_mut(&name).filter(|_| job == Job::Reconcile) {
             local.rejection = result.as_ref().err().map(|failure| shortened(&failure.to_string()));
         }
+        // Equivalent mutation (`result.is_err()` with true): a success makes the entry anew.
         if job == Job::Start && result.is_err() {
             self.agent.local.remove(&name);
         }

@@ -172,6 +172,7 @@ mod tests {
         let text = shortened(&format!("virsh start failed: {}: no bridge", "hook ".repeat(200)));
         assert!(text.starts_with("virsh start") && text.ends_with("no bridge"));
         assert_eq!(text.len(), TEXT_MAX);
+        assert_eq!(shortened(&"x".repeat(TEXT_MAX)), "x".repeat(TEXT_MAX));
     }
 
     #[test]
@@ -183,5 +184,16 @@ mod tests {
             if trouble.reported.is_some() { 'e' } else { '.' }
         });
         assert_eq!(String::from_iter(reported), "........eeeeeee..");
+    }
+
+    #[test]
+    fn each_kind_of_trouble_has_its_own_onset() {
+        let mut trouble = Trouble::default();
+        let first = (0..100).find(|second| {
+            let kind = if *second == 0 { Kind::IoError } else { Kind::Busy };
+            trouble.observe(Instant(0) + Duration::from_secs(*second), Some(Cause::new(kind, "")));
+            trouble.reported.is_some()
+        });
+        assert_eq!(first, Some(1 + BUSY_ONSET.as_secs()));
     }
 }

@@ -100,7 +100,8 @@ pub enum Refusal {
 
 /// Whether two definitions mean one disk. Either may leave its backing files to the image.
 fn agree(a: Option<&Chain>, b: Option<&Chain>) -> bool {
-    a.zip(b).map_or(a == b, |(a, b)| a.iter().zip(b).all(|(a, b)| a == b))
+    // Equivalent mutation (`a == b` with false): where both are absent, either side gives no disk.
+    a.zip(b).map_or(a == b, |(a, b)| a.iter().zip(b).all(|(own, other)| own == other))
 }
 
 impl Origin {
@@ -163,10 +164,10 @@ impl Sources<'_> {
         for target in BTreeSet::from_iter(targets) {
             let [config, live] = [Side::Config, Side::Live].map(|side| self.disk(side, target));
             let is_changed = self.config.is_some() && config != old.disks.get(target);
-            let waits = is_changed && self.is_running && live.is_some() && !agree(config, live);
+            let must_wait = self.is_running && live.is_some() && !agree(config, live);
             let in_use = self.in_use(&old, target);
             let is_in_step = agree(config, self.disk(in_use, target));
-            let side = match is_changed && !waits || is_edited && is_in_step {
+            let side = match is_changed && !must_wait || is_edited && is_in_step {
                 true => Side::Config,
                 false => in_use,
             };
@@ -193,7 +194,7 @@ impl Sources<'_> {
                     .map(|disks| disks.get(target));
                 own != merged || agree(own, stored)
             };
-            !origin.is_behind && config.disks.keys().chain(self.stored.disks.keys()).all(fits)
+            config.disks.keys().chain(self.stored.disks.keys()).all(fits)
         })
     }
 

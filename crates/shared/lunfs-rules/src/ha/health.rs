@@ -252,6 +252,7 @@ fn of_reserve(view: &View) -> impl Iterator<Item = Problem> {
     let mut machines = view.machines();
     let is_wanted = |name: &str| view.table.workloads[name].wanted == Wanted::Started;
     machines.iter_mut().for_each(|on| on.running.retain(|workload| is_wanted(&workload.name)));
+    // Equivalent mutation (with true): the loss of an idle machine strands nothing.
     let busy: Vec<_> = machines.iter().filter(|on| !on.running.is_empty()).cloned().collect();
     busy.into_iter().filter_map(move |on| {
         let mut stranded = placement::after_loss(&on.name, &machines, &view.catalog.rules);

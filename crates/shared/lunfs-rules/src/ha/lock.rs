@@ -93,7 +93,7 @@ pub struct Record {
 
 impl Entry {
     fn conflicts(&self, other: &Entry) -> bool {
-        self.id != other.id && (self.mode, other.mode) != (Mode::Shared, Mode::Shared)
+        (self.mode, other.mode) != (Mode::Shared, Mode::Shared)
     }
 
     /// How much longer its workload may run; `None` while its mount exists.
@@ -210,6 +210,7 @@ mod tests {
         assert!(record.regain(1, MountId { slot: 7, incarnation: 1 }));
         assert_eq!((ask(&mut record, 2, Exclusive, Some(60)), record.token), (Held, 1));
         assert_eq!(ask(&mut record, 1, Exclusive, None), Granted(1));
+        assert_eq!(record.holders[0].mount, entry(1, Exclusive).mount);
     }
 
     #[test]
@@ -242,10 +243,34 @@ mod tests {
     #[test]
     fn a_destination_joins_only_a_live_source_and_outlives_it() {
         let mut record = Record::default();
+        ask(&mut record, 4, Shared, None);
         assert_eq!(ask(&mut record, 2, Joining, None), NoSource);
+        record.release(4);
         ask(&mut record, 1, Exclusive, None);
         assert_eq!(ask(&mut record, 2, Joining, Some(0)), NoSource);
-        assert_eq!(ask(&mut record, 2, Joining, None), Granted(2));
+        assert_eq!(ask(&mut record, 2, Joining, None), Granted(3));
         assert_eq!(ask(&mut record, 3, Exclusive, Some(60)), Held);
+    }
+
+    #[test]
+    fn a_grant_or_a_release_leaves_all_other_holders_and_waiters() {
+        let ids = |entries: &[Entry]| Vec::from_iter(entries.iter().map(|entry| entry.id));
+        let mut record = Record::default();
+        ask(&mut record, 1, Exclusive, None);
+        for id in [2, 3, 2, 4, 5] {
+            assert_eq!(ask(&mut record, id, Shared, None), Held);
+        }
+        assert_eq!(ids(&record.waiters), [2, 3, 4, 5]);
+        [1, 5].into_iter().for_each(|id| record.release(id));
+        assert_eq!([3, 4].map(|id| ask(&mut record, id, Shared, None)), [Granted(2), Granted(3)]);
+        assert_eq!([ids(&record.holders), ids(&record.waiters)], [vec![3, 4], vec![2]]);
+        record.release(4);
+        assert_eq!(ids(&record.holders), [3]);
+    }
+
+    #[test]
+    fn a_hold_off_covers_the_lease_the_delay_and_the_watchdog() {
+        let [lease, delay, watchdog] = [100, 20, 3].map(Duration::from_secs);
+        assert_eq!(hold_off(lease, delay, watchdog), Duration::from_secs(123) + MARGIN);
     }
 }

@@ -44,3 +44,6 @@ pub struct MountId {
     /// The incarnation of that slot.
     pub incarnation: u64,
 }
+
+#[cfg(test)]
+mod tests;

@@ -108,6 +108,7 @@ fn hosts_of(machines: &[Machine], rules: &Rules) -> Hosts {
     let all = machines
         .iter()
         .flat_map(|on| on.running.iter().map(move |workload| (&workload.name, &on.name)));
+    // Equivalent mutation (with true): rules look up only the workloads that they name.
     let named = all.filter(|(name, _)| rules.values().any(|rule| rule.workloads.contains(*name)));
     named.map(|(name, host)| (name.clone(), host.clone())).collect()
 }
@@ -263,6 +264,7 @@ fn choices(machines: &[Machine], from: usize, rules: &Rules, hosts: &Hosts) -> V
         let on = |machine: &Machine| rules::conflicts(rules, &workload.name, &machine.name, hosts);
         let (memory, before) = (workload.memory, on(source));
         let targets = machines.iter().enumerate();
+        // Equivalent mutation (`*to != from` with true): staying mends nothing and gains nothing.
         for (to, target) in targets.filter(|(to, target)| *to != from && target.fits(workload)) {
             let load = rest.load_with(0, 0).max(target.load_with(memory, pressure));
             let conflicts = on(target);

@@ -76,3 +76,23 @@ impl NewHome {
         self.leaving.contains_key(name) || self.moved.contains_key(name)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cancelled_move_returns_only_unconfirmed_workloads() {
+        assert_eq!(steps(true, false, false), [RehomingStep::Restore]);
+        assert_eq!(steps(true, true, false), [RehomingStep::Release]);
+        assert_eq!(steps(true, false, true)[0], RehomingStep::Copy);
+    }
+
+    #[test]
+    fn a_workload_stays_known_while_it_leaves_and_after_its_move() {
+        let mut home = NewHome::default();
+        home.leaving.insert("leaving".into(), Workload::default());
+        home.moved.insert("moved".into(), "/new".into());
+        assert_eq!(["leaving", "moved", "other"].map(|name| home.knows(name)), [true, true, false]);
+    }
+}

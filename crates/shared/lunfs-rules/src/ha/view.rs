@@ -240,6 +240,7 @@ impl View {
         let waiting =
             all.filter(|(name, workload)| workload.is_due() && !placed.contains(&name.as_str()));
         let waiting: Vec<_> = waiting.map(|(name, _)| self.workload(name)).collect();
+        // Equivalent mutation (`waiting.is_empty()` with false): it only saves work.
         if waiting.is_empty() || self.is_copy() {
             return Vec::new();
         }

@@ -88,6 +88,7 @@ mod tests {
         ward.regained(new, true);
         assert!(!ward.observe(new, Instant(30)));
         replaced.regained(new, false);
+        assert!(!replaced.observe(new, Instant(30)), "a lost lock is not regained");
         assert_eq!((at(&ward), at(&replaced)), ([Run; 4], [Kill; 4]));
     }
 }

@@ -32,6 +32,7 @@ pub struct Local {
 impl Local {
     pub fn new(since: Instant) -> Local {
         let (is_own, rejection, stopping_since, trouble, curable_since) = Default::default();
+        // Equivalent mutation (false with true): `is_abandoned` is read only from an observation.
         let found = Found { is_guarded: true, has_process: true, is_abandoned: false };
         Local { since, is_own, rejection, found, stopping_since, trouble, curable_since }
     }

@@ -50,6 +50,13 @@ impl Machine {
         &self.stored
     }
 
+    fn is_behind(&self, config: Option<&str>, is_running: bool) -> bool {
+        let stored = &version(&self.stored);
+        let config = config.map(version);
+        Sources { stored, config: config.as_ref(), live: None, is_running }
+            .is_behind(self.origin.as_ref(), is_running)
+    }
+
     fn admit(&self, config: &str) -> Result<(), Refusal> {
         let (stored, config) = (&version(&self.stored), &version(config));
         let live = Some(&config.disks);
@@ -64,6 +71,7 @@ fn a_disk_that_only_the_live_domain_has_switched_outlasts_edits_and_its_end() {
     assert_eq!(machine.merge("a=old", Some("a=new")), "a=new");
     assert_eq!(machine.merge("a=old;memory", Some("a=new")), "a=new;memory");
     assert_eq!(machine.merge("", Some("a=new")), "a=new;memory");
+    assert_eq!(machine.merge("", Some("a=new.")), "a=new;memory");
     assert_eq!(machine.merge("a=old;memory", Some("a=new.")), "a=new;memory");
     assert_eq!(machine.merge("a=old;cpu", None), "a=new;cpu");
     assert_eq!(machine.admit("a=old;cpu"), Err(Refusal::Disk("a".into())));
@@ -92,6 +100,7 @@ fn hot_plug_and_unplug_are_stored_without_the_config() {
     let mut machine = Machine::defined("a=x,b=y");
     assert_eq!(machine.merge("a=x,b=y", Some("a=x,c=z")), "a=x,c=z");
     assert_eq!(machine.merge("a=x,b=y", Some("a=x,c=z.")), "a=x,c=z");
+    assert_eq!(machine.merge("a=x,b=y", Some("a=x")), "a=x");
 }
 
 #[test]
@@ -104,6 +113,7 @@ fn an_outdated_config_is_not_stored_and_does_not_start() {
     // The domain migrates here, and is edited.
     assert_eq!(machine.merge("a=old;cpu", Some("a=new")), "a=new;memory");
     assert_eq!(machine.merge("a=old;video", Some("a=new.")), "a=new;video");
+    assert_eq!(machine.merge("a=old;sound", None), "a=new;sound");
 }
 
 /// After a migration without `--persistent`, the config of the destination may be old.
@@ -112,9 +122,10 @@ fn a_pivot_that_rewrites_an_outdated_config_does_not_store_the_rest_of_it() {
     let mut machine = Machine { stored: "a=x;memory".into(), origin: None };
     assert_eq!(machine.merge("a=x", Some("a=x")), "a=x;memory");
     assert_eq!(machine.merge("a=y", Some("a=y")), "a=y;memory");
-    assert_eq!(machine.admit("a=y"), Err(Refusal::Outdated));
+    assert_eq!(machine.merge("a=z/y", Some("a=z")), "a=z/y;memory");
+    assert_eq!(machine.admit("a=z/y"), Err(Refusal::Outdated));
     // It has left, so this edit is not of the definition that runs.
-    assert_eq!(machine.merge("a=y;cpu", None), "a=y;memory");
+    assert_eq!(machine.merge("a=z/y;cpu", None), "a=z/y;memory");
 }
 
 #[test]
@@ -135,5 +146,44 @@ fn a_guest_is_frozen_until_the_doubt_before_a_switch_or_the_switch_is_stored() {
         let found = (recorder.is_exposed(), recorder.seen.doubt.is_some());
         assert_eq!(found, (is_exposed, is_in_doubt), "at {second} s");
         recorder.stored = recorder.seen.clone();
+    }
+}
+
+#[test]
+fn a_disk_that_all_agree_on_comes_from_the_config_only_after_an_edit() {
+    let mut machine = Machine::defined("a=top");
+    machine.merge("a=top", Some("a=other"));
+    assert_eq!(machine.merge("a=top", Some("a=top/base")), "a=top/base");
+    assert_eq!(machine.merge("a=top", Some("a=top")), "a=top/base");
+    assert_eq!(machine.merge("a=top,b=y", Some("a=top")), "a=top,b=y");
+}
+
+#[test]
+fn a_merged_edit_does_not_undo_a_later_switch() {
+    let mut machine = Machine::defined("a=x,b=y");
+    assert_eq!(machine.merge("a=z", None), "a=z");
+    assert_eq!(machine.merge("a=z", Some("a=v,b=w.")), "a=v,b=w");
+}
+
+#[test]
+fn a_disk_that_was_added_for_the_next_start_can_be_unplugged_after_it() {
+    let mut machine = Machine::defined("a=x");
+    assert_eq!(machine.merge("a=x,b=y", Some("a=x.")), "a=x,b=y");
+    assert_eq!(machine.merge("a=x,b=y", Some("a=x")), "a=x");
+}
+
+#[test]
+fn a_config_with_an_old_disk_is_replaced_unless_it_may_have_an_edit() {
+    let mut machine = Machine::defined("a=old");
+    assert!(!machine.is_behind(Some("a=old"), false));
+    machine.merge("a=old", Some("a=new"));
+    for (config, is_running, is_behind) in [
+        (Some("a=old"), true, true),
+        (Some("a=old;cpu"), true, false),
+        (Some("a=old;cpu"), false, true),
+        (Some("a=other"), false, false),
+        (None, false, false),
+    ] {
+        assert_eq!(machine.is_behind(config, is_running), is_behind, "{config:?} {is_running}");
     }
 }
