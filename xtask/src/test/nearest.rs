@@ -19,6 +19,9 @@ const SUITES: [(&str, &str); 2] =
 const INPUTS: &[(&str, &str)] = &[
     (".config/nextest.toml", "xtask"),
     ("Cargo.", "xtask"),
+    ("crates/daemon/lunfs-core/src/budget", "lunfs-threads"),
+    ("crates/daemon/lunfs-core/src/log_buffer", "lunfs-threads"),
+    ("crates/daemon/lunfs-core/src/map_cache", "lunfs-threads"),
     ("crates/shared/lunfs-features/", "xtask"),
     ("docs/reference/format.md", "lunfs-format"),
 ];
