@@ -291,7 +291,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     Scenario {
         name: "last-release",
         about: "hosts of the last releases and of today share a volume, its guests and commands",
-        plan: Plan::takes(12),
+        plan: Plan::takes(8),
         needs: &[
             Prerequisite::Root,
             Prerequisite::Fuse,
