@@ -80,7 +80,12 @@ const SUITES: (&str, &str) = ("/usr/include/sys/acl.h", "libacl1-dev");
 pub fn install() -> Result<String> {
     // Debian's restic cannot repair, and its rclone serves no S3.
     conda_environment("restic", &["restic>=0.17", "rclone>=1.65"])?;
-    install_packages(&missing_packages(DEBIAN))
+    let summary = install_packages(&missing_packages(DEBIAN))?;
+    if can_install() {
+        // Its installation would start an iSCSI target on this machine.
+        packages::unpack("tgt", || packages::with_dependencies(&["tgt"]))?;
+    }
+    Ok(summary)
 }
 
 /// The directory under `target/tools` with these packages of conda-forge; none without micromamba.
@@ -291,12 +296,16 @@ fn missing_packages(programs: &[(&str, &'static str)]) -> Vec<&'static str> {
     packages
 }
 
+fn can_install() -> bool {
+    shell::exists("apt-get") && rustix::process::geteuid().is_root()
+}
+
 fn install_packages(packages: &[&str]) -> Result<String> {
     if packages.is_empty() {
         return Ok("nothing was missing".into());
     }
     let missing = packages.join(" ");
-    if !shell::exists("apt-get") || !rustix::process::geteuid().is_root() {
+    if !can_install() {
         anyhow::bail!("missing: {missing}; install them, or run this as root on Debian");
     }
     println!("installing {missing}");

@@ -10,6 +10,9 @@ use std::process::Command;
 /// Where `cargo xtask test` installs a current restic and rclone.
 pub const CURRENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/restic/bin");
 
+/// Where it unpacks tgt, with the libraries that this machine lacks.
+pub const TGT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/tgt");
+
 /// The name in `#[test_needs(..)]`, the words after "needs" in a report, and the probe.
 pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("root", "root", is_root),
@@ -33,6 +36,7 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
     ("current_restic", "micromamba, for a current restic and rclone", || {
         Path::new(CURRENT).exists()
     }),
+    ("tgt", "root and Debian's tgt", || is_root() && Path::new(TGT).exists()),
     ("strace", "strace", || has("strace")),
     ("logrotate", "logrotate", || has("logrotate")),
     ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),

@@ -2,18 +2,18 @@
 
 use super::{File, Finding};
 
-/// Finds tests that return before their end.
+/// Finds tests that are ignored, or return before their end.
 pub fn check(files: &[File]) -> Vec<Finding> {
     let files = files.iter().filter(|file| file.is_rust());
-    let what = "a test that returns early passes: use #[test_needs(..)] of lunfs-needs";
+    let what = "this test can pass without running: use #[test_needs(..)] of lunfs-needs";
     let findings = |file: &File| -> Vec<Finding> {
-        early_returns(file).into_iter().map(|line| file.finding(line, what)).collect()
+        skips(file).into_iter().map(|line| file.finding(line, what)).collect()
     };
     files.flat_map(findings).collect()
 }
 
 /// Relies on the layout of rustfmt. A `return` nested deeper belongs to a loop or a closure.
-fn early_returns(file: &File) -> Vec<usize> {
+fn skips(file: &File) -> Vec<usize> {
     let (mut test_indent, mut found) = (None, Vec::new());
     for (number, line) in file.lines() {
         let code = line.trim_start();
@@ -22,6 +22,7 @@ fn early_returns(file: &File) -> Vec<usize> {
             _ if code == "#[test]" || code.starts_with("#[test_needs(") => {
                 test_indent = Some(indent);
             }
+            _ if code.starts_with("#[ignore") => found.push(number),
             Some(own) if indent == own && code == "}" => test_indent = None,
             Some(own) if indent == own + 8 && code == "return;" => found.push(number),
             Some(_) if code.ends_with("else { return };") => found.push(number),
@@ -36,11 +37,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_returns_from_a_test_are_found() {
+    fn only_ignored_tests_and_returns_from_a_test_are_found() {
         for (attribute, body, count) in [
             ("#[test]", "let Some(a) = b() else { return };", 1),
             ("#[test_needs(fuse)]", "if b() {\n        return;\n    }", 1),
             ("#[test]", "run(|| {\n        if b() {\n            return;\n        }\n    });", 0),
+            ("#[test]\n#[ignore = \"slow\"]", "b();", 1),
             ("#[test]\nfn b() {\n}", "let Some(a) = b() else { return };", 0),
         ] {
             let text = format!("{attribute}\nfn a() {{\n    {body}\n}}\n");

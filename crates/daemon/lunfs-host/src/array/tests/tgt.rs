@@ -6,6 +6,8 @@ use std::net::{TcpListener, TcpStream};
 use std::process::{self, Child, Stdio};
 use std::sync::Mutex;
 
+use lunfs_harness::needs::TGT;
+
 use super::probe::{examine, faults};
 use super::*;
 use crate::array::probe::Subject;
@@ -18,10 +20,19 @@ struct Tgt {
     port: u16,
 }
 
+fn program(name: &str) -> process::Command {
+    let mut command = process::Command::new(format!("{TGT}/usr/sbin/{name}"));
+    command.env(
+        "LD_LIBRARY_PATH",
+        format!("{TGT}/usr/lib/x86_64-linux-gnu:{TGT}/lib/x86_64-linux-gnu"),
+    );
+    command
+}
+
 impl Tgt {
     fn start(image: &Scratch) -> Tgt {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut daemon = process::Command::new("tgtd");
+        let mut daemon = program("tgtd");
         daemon.args(format!("-f -C {} --iscsi portal=127.0.0.1:{port}", port % 32768).split(' '));
         let tgt = Tgt { daemon: daemon.stderr(Stdio::null()).spawn().unwrap(), port };
         let is_up = (0..600).any(|_| {
@@ -37,7 +48,7 @@ impl Tgt {
 
     fn admin(&self, request: &str) -> bool {
         let line = format!("-C {} --lld iscsi --tid 1 {request}", self.port % 32768);
-        process::Command::new("tgtadm").args(line.split(' ')).output().unwrap().status.success()
+        program("tgtadm").args(line.split(' ')).output().unwrap().status.success()
     }
 }
 
@@ -128,8 +139,7 @@ fn receive(stream: &mut TcpStream) -> ([u8; 48], Vec<u8>) {
     (header, data)
 }
 
-#[test]
-#[ignore = "needs Debian's package tgt"]
+#[test_needs(tgt)]
 fn the_probe_finds_what_tgt_lacks() {
     let image = Scratch::image("tgt", SIZE);
     let source = Arc::new(Source::open(image.path(), Access::ReadWrite).unwrap());
