@@ -96,7 +96,7 @@ impl GuestOptions {
                 20..32 => Some(Aim::FlushBesideRecord),
                 32..42 => Some(Aim::TrimBesideWrite),
                 42..50 => Some(Aim::OverlappingWrites),
-                50..56 => Some(Aim::LateAnchoredWrite),
+                50..60 => Some(Aim::LateAnchoredWrite),
                 _ => None,
             },
             anchors: false,
@@ -105,7 +105,10 @@ impl GuestOptions {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
             Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
             Some(Aim::WriteBeyondEnd | Aim::TrimBesideWrite | Aim::OverlappingWrites) => (0, None),
-            Some(Aim::LateAnchoredWrite) => return GuestOptions { anchors: true, ..drawn },
+            Some(Aim::LateAnchoredWrite) => {
+                let deaths = drawn.deaths / 10;
+                return GuestOptions { anchors: true, neighbours: None, deaths, ..drawn };
+            }
             Some(Aim::FlushBesideRecord) => {
                 let (think, deaths) = (MILLISECOND / 2, drawn.deaths / 10);
                 return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };
@@ -195,7 +198,7 @@ struct Vm {
     has_rival: Cell<bool>,
     /// That guest has an acknowledged write, or a process that opened the file after the recovery.
     is_stale: Cell<bool>,
-    /// A guest that was admitted beside it has written. It may resume, and must not read then.
+    /// A guest that was admitted beside it has sent a write. It may resume, but not read.
     has_second_writer: Cell<bool>,
     /// The daemons that may list it: that of its last admission, and those that it has tried since.
     listed_by: RefCell<Vec<Owner>>,

@@ -52,7 +52,7 @@ use reply::{Wait, reply};
 pub use degraded::DegradedPath;
 pub use handle::HostLun;
 
-/// Longest time for which requests of a dead process still land.
+/// Longest time for which requests of a dead process usually still land.
 pub const DRAIN_MAX: u64 = 300 * MILLISECOND;
 
 type Trigger = (u32, Option<Request>, Box<dyn FnOnce()>);
@@ -112,6 +112,8 @@ pub struct SharedLun {
     shares_units: Cell<bool>,
     /// No write starts before this time.
     writes_stalled_until: Cell<u64>,
+    /// Longest time for which requests of a dead process still land.
+    pub drain_max: Cell<u64>,
     /// Units with the processes that have locked them.
     unit_locks: RefCell<Vec<(u64, Owner)>>,
 }
@@ -166,6 +168,7 @@ impl SharedLun {
             unflushed: Cell::new(0),
             shares_units: Cell::new(false),
             writes_stalled_until: Cell::new(0),
+            drain_max: Cell::new(DRAIN_MAX),
             unit_locks: RefCell::default(),
         })
     }

@@ -344,6 +344,26 @@ async fn write_after_a_dead_daemon(env: &Env, lun: &MemoryLun, other: &Rc<Volume
     served(&[&next], join(drain, resume)).await;
 }
 
+/// The simulator took this for stale data. The first write is still a request of its guest.
+#[test]
+fn the_unanswered_write_of_a_guest_may_land_after_that_of_another_guest() {
+    beside_a_host_that_hangs(async |env, lun, [a, b]| {
+        let (ours, theirs) = served(&[b], async {
+            let id = anchored(a).await;
+            (guest_on(a, 1, id).await, guest_on(b, 2, id).await)
+        })
+        .await;
+        let second = Duration::from_secs(1);
+        let late = Fault::Late { error: 10 * second, landing: second };
+        lun.once(late, |request| request.data.starts_with(&[1; 512]));
+        theirs.abandon_write(0, &[1; 512]);
+        within(env, 10, ours.write(0, &[2; 512])).await;
+        assert_eq!(ours.file.read(0, 1).await.unwrap(), [2]);
+        sleep(env, 2_000).await;
+        assert_eq!(ours.file.read(0, 1).await.unwrap(), [1]);
+    });
+}
+
 #[test]
 fn a_client_waits_for_a_live_daemon_of_its_machine_only_if_both_serve_it() {
     beside_a_host_that_hangs(async |env, _, [a, b]| {

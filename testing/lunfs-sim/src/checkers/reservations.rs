@@ -9,7 +9,7 @@
 //! | any write | no REGISTER may still execute, and the slot was read after the last one |
 //! | heartbeat without a lease | slot and keys were read within the last lease period |
 //! | claim of a running host | it has had a fault, an order names it, or a claimer has blocked it |
-//! | PREEMPT AND ABORT of a running host | it has had a fault, and blocks a change or meets a fence |
+//! | preemption of a running host | it has had a fault, and blocks a change or meets a fence |
 //! | replay, slot freed or marked | the victim cannot write, and its lease has expired |
 //! | a write lands | the recovery of its incarnation has not begun |
 //! | a write of an offline tool lands | its reservation still excludes all hosts |

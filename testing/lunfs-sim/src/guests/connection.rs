@@ -120,6 +120,11 @@ impl<'a> Connection<'a> {
     async fn submit(&self, range: &Range<u64>, value: u64) -> bool {
         let (Export { world, owner, disk, rng, .. }, guest) = (self.export, self.vm.guest);
         world.log(*owner, || format!("guest {guest} submits write {value} to {range:?}"));
+        let is_beside = |other: &Vm| self.beside.contains(&other.client);
+        // The write may land although it is never answered.
+        for other in disk.others(self.vm).iter().filter(|other| is_beside(other)) {
+            other.has_second_writer.set(true);
+        }
         let changing = async {
             match value {
                 ZEROES => {
@@ -131,11 +136,8 @@ impl<'a> Connection<'a> {
         let is_acknowledged = self.export.attempt("a guest's write", changing).await.is_some();
         if is_acknowledged {
             world.log(*owner, || format!("guest {guest} has written {value} to {range:?}"));
-            for other in disk.others(self.vm) {
-                match self.beside.contains(&other.client) {
-                    true => other.has_second_writer.set(true),
-                    false => other.is_stale.set(true),
-                }
+            for other in disk.others(self.vm).iter().filter(|other| !is_beside(other)) {
+                other.is_stale.set(true);
             }
             let left_behind = disk.left_behind.borrow();
             left_behind.iter().filter(|it| it.guest == guest).for_each(|it| it.is_stale.set(true));

@@ -6,7 +6,7 @@ use super::faults::Request;
 use super::medium::Medium;
 use super::plan::{RequestStep, Verdict};
 use super::reads::Reads;
-use super::{DRAIN_MAX, Inner, SharedLun, index, plan};
+use super::{Inner, SharedLun, index, plan};
 use crate::executor::Owner;
 
 impl SharedLun {
@@ -25,7 +25,7 @@ impl SharedLun {
     /// Drains the requests of a dead process: each lands fully, partly or not within the drain
     /// time. Those to an array take their course.
     pub fn orphan(self: &Rc<Self>, owner: Owner) {
-        let drained = self.executor.now() + self.rng.below(DRAIN_MAX);
+        let drained = self.executor.now() + self.rng.below(self.drain_max.get());
         let mut schedules = Vec::new();
         {
             let mut inner = self.inner.borrow_mut();

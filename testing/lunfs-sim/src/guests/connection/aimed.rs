@@ -8,7 +8,7 @@ use super::Connection;
 use crate::guests::aims::Aim;
 use crate::guests::contents::{EXTENT, ZEROES, windows};
 use crate::guests::daemon::Export;
-use crate::lun::faults::MILLISECOND;
+use crate::lun::faults::{MILLISECOND, SECOND};
 
 impl Connection<'_> {
     /// Returns whether it has sent such requests.
@@ -21,7 +21,7 @@ impl Connection<'_> {
             self.trim_beside_write().await;
         } else if is_due(Aim::OverlappingWrites, 10) {
             self.overlap_beside_write().await;
-        } else if is_due(Aim::LateAnchoredWrite, 3) && self.file.is_anchored() {
+        } else if is_due(Aim::LateAnchoredWrite, 20) && self.is_without_locks() {
             self.die_in_write().await;
         } else {
             return false;
@@ -117,6 +117,13 @@ impl Connection<'_> {
         }
     }
 
+    /// Whether the disk is anchored, and a newer daemon has taken its locks to admit a guest. The
+    /// successor of this daemon then needs no takeover for them.
+    fn is_without_locks(&self) -> bool {
+        let Export { disk, owner, .. } = self.export;
+        self.file.is_anchored() && disk.writer.get().is_some_and(|(daemon, _)| daemon > *owner)
+    }
+
     /// The daemon dies with a write of a whole window in flight.
     async fn die_in_write(&self) {
         let Export { world, rng, .. } = self.export;
@@ -125,6 +132,8 @@ impl Connection<'_> {
         let death = async {
             world.executor.sleep(MILLISECOND / 100).await;
             world.count(|stats| stats.deaths_in_anchored_writes += 1);
+            // The next daemon needs a tenth of a second for the locks.
+            world.lun.drain_max.set(2 * SECOND);
             self.export.die().await;
         };
         join(self.change(&window, world.model.tick()), death).await;
