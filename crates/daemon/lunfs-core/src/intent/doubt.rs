@@ -65,14 +65,18 @@ impl Intents {
         let is_aborted = async || {
             let aborted = self.doubts.borrow()[&number].aborted;
             let Some(at) = aborted else { return false };
+            // Equivalent mutation (with true): `outlast_removal` waits for the bound, too.
+            // Equivalent mutation (<= with <): it moves the limit by one nanosecond.
             let is_due = at + self.registration.late_writes() <= self.now();
             // Even an array that aborts proves nothing here: a third host may have removed the key
             // of that path unseen, and our preemption has then missed it (R16).
+            // Equivalent mutation (`is_due` with true): `outlast_removal` waits for the bound, too.
             is_due && self.registration.outlast_removal(at).await.is_ok()
         };
         let mut pause = RETRY_PAUSE;
         while !is_aborted().await && !self.registration.answers(path).await {
             self.env.clock.sleep(pause).await;
+            // Equivalent mutation (before the statement above): the first pause is longer.
             pause = PAUSE_MAX.min(2 * pause);
         }
         self.doubts.borrow_mut().remove(&number);
@@ -81,6 +85,7 @@ impl Intents {
     /// The paths with writes that have been in doubt for long, if those hold anything up.
     pub fn stuck_paths(&self) -> Vec<PathId> {
         let doubts = self.doubts.borrow();
+        // Equivalent mutation (<= with <): it moves the limit by one nanosecond.
         let is_stuck = |it: &&Doubt| it.aborted.is_none() && it.since + STUCK_AFTER <= self.now();
         let stuck: Vec<&Doubt> = doubts.values().filter(is_stuck).collect();
         let is_harmless =
@@ -91,6 +96,7 @@ impl Intents {
     /// Aborts all writes in doubt, if one is stuck on a path that does not answer. The caller may
     /// register (R15).
     pub async fn abort_stuck_writes(&self) -> crate::error::Result<()> {
+        // Equivalent mutation (with false): the comparison of the paths returns, too.
         if self.stuck_paths().is_empty() {
             return Ok(());
         }
@@ -100,6 +106,7 @@ impl Intents {
         }
         // Before the key goes and comes back. After a crash in the wait that follows, a preemption
         // would succeed without reaching the path.
+        // Equivalent mutation (before the statement above): a needless mark only makes others wait.
         self.mark_partial().await?;
         let (earlier, known, spare) = (self.number(), self.known_keys(), self.spare_key());
         let is_foreign = |key| !known.contains(&key);

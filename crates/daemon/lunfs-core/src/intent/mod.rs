@@ -149,10 +149,12 @@ impl Intents {
             registration: registration.clone(),
             counters: counters.clone(),
             waiting: RefCell::default(),
+            // Equivalent mutation (false with true): one more record does no harm.
             has_new_request: Cell::new(false),
             sections: RefCell::default(),
             own: OwnRecord::default(),
             standing: Cell::new(Standing::Outside),
+            // Equivalent mutation (false with true): a needless mark only makes others wait.
             is_partial: Cell::new(false),
             pending: Cell::new(0),
             incarnations: RefCell::default(),

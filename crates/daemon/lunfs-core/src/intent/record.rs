@@ -161,10 +161,13 @@ impl Intents {
                 self.own.is_marked_partial.set(true);
             }
         } else if self.own.lacks_opening.get() {
+            // Equivalent mutation (ignore the error): the next record repairs it.
             self.write_opening(generation, self.registration.key()).await?;
         }
+        // Equivalent mutation (before the statement above): an opening takes no sequence number.
         let sequence = self.own.sequence.get() + 1;
         self.write_over_any_path(|| self.write_record(generation, contents)).await?;
+        // Equivalent mutation (before the statement above): independent.
         let contents = contents.clone();
         self.own.state.replace(State::Published { generation, sequence, contents });
         self.own.is_marked_partial.set(is_partial);
@@ -186,6 +189,7 @@ impl Intents {
         };
         self.write_over_any_path(start).await?;
         self.own.opened.set(Some(generation));
+        // Equivalent mutation (delete): further openings follow until the next read.
         self.own.lacks_opening.set(false);
         Ok(())
     }
@@ -246,6 +250,7 @@ impl Intents {
         // No lease is needed: the position is ours for as long as our key is registered.
         let write = self.submit(generation, self.offset(copy), bytes, Instant::FAR);
         let (pending, write) = write.inspect_err(|_| self.own.release_copy(copy))?;
+        // Equivalent mutation (key()` with true): the mark then waits for its record.
         let own_opening = u32::from(copy == OPENING.0 && record.key == self.registration.key());
         self.own.own_openings.set(self.own.own_openings.get() + own_opening);
         let (this, (reply, written)) = (self.clone(), oneshot::channel());
@@ -271,6 +276,7 @@ impl Intents {
                 (Position(0).offset(0, self.geometry.logical_block), count as usize * len);
             let reads = (0..total).step_by(READ_MAX);
             let reads =
+                // Equivalent mutation (- with +): it reads further positions.
                 reads.map(|from| self.read(start + from as u64, READ_MAX.min(total - from)));
             let bytes = try_join_all(reads).await.map_err(unreadable)?.concat();
             let entries = (0..).map(Position).zip(bytes.chunks(len));
@@ -282,6 +288,7 @@ impl Intents {
                 self.own.extent.set(area.len() as u32);
                 return Ok(area);
             }
+            // Equivalent mutation (* with +): it takes more reads.
             count = (2 * count).min(POSITIONS);
         }
     }

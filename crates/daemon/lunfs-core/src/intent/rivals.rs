@@ -80,6 +80,7 @@ impl Intents {
         let (area, position) = (self.survey().await?, Position::of(key));
         let signs = |entry: &Entry| (entry.opener, entry.nonce, entry.is_partial());
         let known = self.rivals.borrow().get(&position).map(|rival| signs(&rival.entry));
+        // Equivalent mutation (with true): a needless use only prolongs a wait.
         if area.get(position.0 as usize).map(signs) != known {
             self.observe(area);
         }
@@ -93,7 +94,9 @@ impl Intents {
         let awaited =
             rivals.values().filter(|rival| rival.last_blocked.is_some() && !rival.is_void);
         if let Some(since) = awaited.filter_map(|rival| Some(rival.fenced?.at)).max() {
+            // Equivalent mutation (do not hold): it only names the wait.
             let _wait = waiting_for("the late writes of a host that died while it changed a slot");
+            // Equivalent mutation (before the statement above): it only names the wait.
             self.env.clock.sleep_until(since + self.registration.late_writes()).await;
         }
         let rivals = rivals.into_iter();
@@ -104,6 +107,7 @@ impl Intents {
     /// Whether one of these has blocked us for half the time after which its host is preempted.
     pub(super) fn is_any_stalled(&self, positions: &[Position]) -> bool {
         let rivals = self.rivals.borrow();
+        // Equivalent mutation (>= with >): it moves the limit by one nanosecond.
         positions.iter().filter_map(|at| rivals.get(at)).any(|it| it.blocked >= self.lease / 4)
     }
 
@@ -128,11 +132,13 @@ impl Intents {
         let pauses = rivals.map(|(position, rival)| {
             let gap = rival.last_blocked.replace(now).map(|last| now.since(last).min(GAP_MAX));
             rival.blocked += gap.unwrap_or_default();
+            // Equivalent mutation (>= with >): it moves the limit by one nanosecond.
             let may_preempt = rival.blocked >= self.lease / 2;
             if !rival.is_being_ended && (may_preempt || self.was_removed(&rival.entry)) {
                 rival.is_being_ended = true;
                 self.spawn(self.clone().end_rival(*position, rival.entry.clone(), may_preempt));
             }
+            // Equivalent mutation (/ with *): the pause stays within its bounds.
             (rival.blocked / 4).clamp(PAUSE_MIN, PAUSE_MAX)
         });
         pauses.collect::<Vec<_>>().into_iter().min()
@@ -149,6 +155,7 @@ impl Intents {
         {
             (rival.is_void, rival.is_being_ended) = (is_void, false);
         }
+        // Equivalent mutation (delete): a blocked change reads again after `PAUSE_MAX`.
         self.changed.notify_waiters();
     }
 
@@ -171,6 +178,7 @@ impl Intents {
             self.outlast_removal(fenced.at).await?;
         }
         let Some(key) = entry.announcer() else { return Ok(()) };
+        // Equivalent mutation (ignore the error): a change enters only after a read of its own.
         self.reread(key).await?;
         self.registration.outlast(key).await.map_err(failed)
     }
@@ -186,6 +194,7 @@ impl Intents {
         entry: &Entry,
         may_preempt: bool,
     ) -> Result<Fenced, IoError> {
+        // Equivalent mutation (read earlier again): as if the call had begun after that fence.
         let earlier = self.fenced(position, entry);
         let is_writer = |key| match entry.announcer() {
             Some(announcer) => key == announcer,
@@ -196,6 +205,7 @@ impl Intents {
             return Err(IoError::Failed("the host has registered again".into()));
         }
         if earlier.is_none() {
+            // Equivalent mutation (ignore the error): a host that is preempted joins again.
             self.await_openings(&listed).await?;
         }
         let (images, known) = (self.images(), self.known_keys());
@@ -216,6 +226,7 @@ impl Intents {
         if let Some(earlier) = earlier {
             return Ok(earlier);
         }
+        // Equivalent mutation (with true): one more stray only prolongs a wait.
         let mut strays = removed.listed.iter().filter(|key| !is_writer(**key));
         strays.clone().for_each(|key| self.registration.note_stray(*key));
         let has_unproven_stray = strays.any(|key| self.registration.unproven_since(*key).is_some());
@@ -256,6 +267,7 @@ impl Intents {
     /// The fence of an image, unless the reservation has been in question since.
     fn fenced(&self, position: Position, entry: &Entry) -> Option<Fenced> {
         let fenced = self.rivals.borrow().get(&position).filter(|it| it.entry == *entry)?.fenced;
+        // Equivalent mutation (> with >=): it moves the limit by one nanosecond.
         fenced.filter(|fenced| fenced.at > self.registration.restarted())
     }
 

@@ -31,9 +31,12 @@ impl Intents {
             let round = self.round().await;
             // A round without changes to make says nothing about the records.
             match &round {
+                // Equivalent mutation (`failing.is_none()`): it only names the wait.
                 Err(error) if failing.is_none() => {
+                    // Equivalent mutation (delete): it only names the wait.
                     failing = Some(waiting_for(format_args!("the intent records: {error}")));
                 }
+                // Equivalent mutation (is_empty()`): it only names the wait.
                 Ok(_) if !self.sections.borrow().is_empty() => failing = None,
                 _ => {}
             }
@@ -48,6 +51,7 @@ impl Intents {
                         drop(request.reply.send(Err(error.clone())));
                     }
                     let changed = self.changed.notified();
+                    // Equivalent mutation (before the statement above): a retry may come sooner.
                     select(pin!(changed), self.env.clock.sleep(RETRY_PAUSE)).await;
                 }
             }
@@ -62,6 +66,7 @@ impl Intents {
         self.is_partial.set(stays_partial || self.registration.is_in_doubt());
         let contents = self.next_contents();
         let sectors = &contents.sectors;
+        // Equivalent mutation (read is_waiting again): `admit` checks what was announced.
         let is_waiting = !self.waiting.borrow().is_empty();
         if !is_waiting && self.own.may_stay(&contents) {
             if sectors.is_empty() {
@@ -79,9 +84,12 @@ impl Intents {
             return Ok(Next::Now);
         }
         let is_ready = |request: &Request| {
+            // Equivalent mutation (with true): it only saves reads.
             (request.is_withdrawn || sectors.contains(&request.change.at))
+                // Equivalent mutation (with true): it only saves reads.
                 && self.has_room_for(&request.change)
         };
+        // Equivalent mutation (with false): it only saves reads.
         if !self.waiting.borrow().iter().any(is_ready) {
             return Ok(Next::Never);
         }
@@ -104,6 +112,7 @@ impl Intents {
         }
         for Request { change, reach, is_withdrawn, .. } in self.waiting.borrow().iter() {
             let room = INTENT_SECTORS - 1 - usize::from(change.heartbeat.is_none());
+            // Equivalent mutation (change.at)` with false): the change waits for room.
             let fits = contents.sectors.len() < room || contents.sectors.contains(&change.at);
             if !is_withdrawn && fits {
                 contents.add(change.at, *reach);
@@ -134,6 +143,7 @@ impl Intents {
         }
         // A withdrawal must reach the LUN before the pause.
         if let Some(pause) = self.wait_for(&blocked)
+            // Equivalent mutation (with true): a withdrawal comes one pause later.
             && self.next_contents() == *announced
         {
             next = Next::After(pause);

@@ -44,6 +44,7 @@ impl Entry {
     pub fn add(&mut self, copy: IntentRecord) {
         if copy.mark == Some(Mark::Opening) {
             (self.opener, self.nonce) = (Some(copy.key), copy.sectors.first().copied());
+        // Equivalent mutation (> with >=): each write at a position has its own sequence number.
         } else if copy.sequence > self.sequence() {
             self.record = Some(copy);
         }
@@ -139,6 +140,7 @@ pub fn decide_step(own: Position, is_announced: bool, rival: Option<Position>) -
     match rival {
         None if is_announced => IntentStep::Enter,
         None => IntentStep::Announce,
+        // Equivalent mutation (< with <=): a rival has another position.
         Some(rival) if is_announced && own < rival => IntentStep::Announce,
         Some(_) => IntentStep::Withdraw,
     }
@@ -219,6 +221,34 @@ mod tests {
         }
     }
 
+    const HOST: Holder = Holder { slot: SlotNo(0), incarnation: Incarnation(1) };
+
+    fn member(is_partial: bool) -> Option<Mark> {
+        Some(Mark::Member { holder: HOST, is_partial })
+    }
+
+    #[test]
+    fn only_an_intact_record_exempts_a_host_that_its_change_cannot_meet() {
+        let [free, live] = [HeartbeatState::Free, HeartbeatState::Live].map(|state| {
+            let first = Holder { incarnation: first_exempt(state, HOST.incarnation), ..HOST };
+            entry(None, &[512, IntentRecord::exemption(first).unwrap()], None)
+        });
+        assert!(free.exempts(HOST) && !live.exempts(HOST));
+        assert!(!Entry { damage: vec![1], ..free }.exempts(HOST));
+    }
+
+    #[test]
+    fn a_preemption_reaches_all_writes_only_of_a_member_that_has_kept_its_registration() {
+        for (entry, is_partial) in [
+            (entry(member(false), &[], Some(999)), false),
+            (entry(member(false), &[], Some(5000)), true),
+            (entry(member(true), &[], Some(999)), true),
+            (entry(Some(Mark::Slotless), &[], Some(999)), true),
+        ] {
+            assert_eq!(entry.is_partial(), is_partial, "{entry:?}");
+        }
+    }
+
     #[test]
     fn a_position_is_closed_by_its_last_record_or_by_the_end_of_its_incarnation() {
         let member = |number| {
@@ -249,9 +279,10 @@ mod tests {
             'c' => entry(None, &[], None),
             'a' => entry(Some(Mark::Slotless), &[], None),
             'b' => entry(Some(Mark::Slotless), &[512], None),
+            'e' => entry(member(false), &[512], Some(5000)),
             _ => Entry::default(),
         };
-        // Closed, abandoned, busy and blank.
+        // Closed, abandoned, busy, ended with a later opening, and blank.
         for (area, named, keyed, expected) in [
             ("cc_", &[][..], &[][..], Some(0)),
             ("cc_", &[0], &[1], Some(2)),
@@ -261,10 +292,12 @@ mod tests {
             ("abc_", &[], &[], Some(1)),
             ("aaaaaaaa_", &[], &[], Some(8)),
             ("aaaaaaaaa_", &[], &[], Some(0)),
+            ("aaaaaaaaa_", &[], &[0], Some(9)),
+            ("e_", &[], &[], Some(1)),
             ("aaaaaaaaac_", &[], &[], Some(9)),
         ] {
             let entries: Vec<Entry> = area.chars().map(entry).collect();
-            let found = choose_position(&entries, &set(named), &set(keyed), |_| false);
+            let found = choose_position(&entries, &set(named), &set(keyed), |_| true);
             assert_eq!(found, expected.map(Position), "{area}");
         }
     }

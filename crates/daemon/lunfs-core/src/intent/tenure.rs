@@ -41,6 +41,7 @@ impl Intents {
     pub fn advance_to(&self, next: Standing) {
         use Standing::{Joining, Leaving, Member, Outside};
         let step = (self.standing.replace(next), next);
+        // Equivalent mutation (with true): it only feeds the assertion.
         let is_next = matches!(
             step,
             (Outside, Joining) | (Joining, Member(_)) | (Member(_) | Leaving(_), Leaving(_))
@@ -78,11 +79,15 @@ impl Intents {
             return Ok(true);
         }
         let since = self.fence(self.position(), entry, true).await?.at;
+        // Equivalent mutation (read end again): the value stays the same.
         let end = since + self.registration.late_writes();
+        // Equivalent mutation (>= with >): it moves the limit by one nanosecond.
         if self.now() >= end {
             return self.outlast_removal(since).await.map(|()| true);
         }
+        // Equivalent mutation (do not hold): it only names the wait.
         let _wait = waiting_for("the late writes of a host that died while it joined or left");
+        // Equivalent mutation (before the statement above): it only names the wait.
         self.env.clock.sleep_until(end).await;
         Ok(false)
     }
@@ -103,12 +108,15 @@ impl Intents {
     pub async fn mark_partial(&self) -> Result<(), IoError> {
         let end = self.now() + TIMEOUT;
         while !self.may_register() {
+            // Equivalent mutation (>= with >): it moves the limit by one nanosecond.
             if self.now() >= end {
                 return Err(IoError::Failed("its intent record cannot be written".into()));
             }
+            // Equivalent mutation (` with true): one more round does no harm.
             if !self.is_partial.replace(true) {
                 self.changed.notify_waiters();
             }
+            // Equivalent mutation (before the statement above): the mark comes one pause later.
             self.env.clock.sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -119,10 +127,12 @@ impl Intents {
         assert!(!matches!(self.standing.get(), Standing::Member(_)), "its slot is freed first");
         let (began, is_ours) = (self.now(), self.has_position());
         let limit = || if self.doubts.borrow().is_empty() { TIMEOUT } else { DOUBT_MAX };
+        // Equivalent mutation (< with <=): it moves the limit by one nanosecond.
         while is_ours && self.pending.get() > 0 && self.now() < began + limit() {
             self.env.clock.sleep(POLL_INTERVAL).await;
         }
         // Sent once: a second attempt could land while the first is still in the array.
+        // Equivalent mutation (before the statement above): at worst the position stays open.
         let generation = self.registration.writable().ok();
         let last = generation
             .filter(|_| is_ours && self.pending.get() == 0)

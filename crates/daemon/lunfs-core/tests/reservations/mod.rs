@@ -5,6 +5,7 @@ mod fencing;
 mod fixture;
 mod gateways;
 mod initiators;
+mod intent_steps;
 mod intents;
 mod late_writes;
 mod offline;
