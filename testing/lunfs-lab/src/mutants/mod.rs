@@ -48,7 +48,7 @@ use rewrite::Id;
 use sources::Sources;
 
 /// Path prefixes of the code in which every survivor has been judged, so that a new one fails.
-const JUDGED: &[&str] = &[];
+const JUDGED: &[&str] = &[sources::RULES, "crates/daemon/lunfs-core/src/intent/"];
 
 /// A source of checks.
 #[derive(Clone, Copy, Hash, ValueEnum)]
@@ -268,4 +268,24 @@ fn parallel_map<T: Sync, R: Send>(
         workers.into_iter().try_for_each(|worker| worker.join().expect("no worker panics"))
     })?;
     Ok(results.into_inner().expect("no worker panics").into_values().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_survivor_is_a_finding_only_in_judged_code_and_a_stale_annotation_anywhere() {
+        for (outcome, findings) in [
+            ("caught", [false, false]),
+            ("equivalent", [false, false]),
+            ("undecided", [false, false]),
+            ("missed", [true, false]),
+            ("unreached", [true, false]),
+            ("stale", [true, true]),
+        ] {
+            let found = [JUDGED[0], "other.rs"].map(|file| is_finding(outcome, file));
+            assert_eq!(found, findings, "{outcome}");
+        }
+    }
 }
