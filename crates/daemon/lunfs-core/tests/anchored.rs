@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::future::{join, select};
 use lunfs_core::env::Env;
+use lunfs_core::export::Attachment;
 use lunfs_core::{Fallocate, FileId, Kind, Progress, Result, Volume, WriteBackLimits};
 use lunfs_rules::disk_state::Condition;
 
 use crate::support::disks::disk;
-use crate::support::exports::{Export, GuestLun, machine};
+use crate::support::exports::{Export, GuestLun, client, machine};
 use crate::support::*;
 
 const EXTENT: u64 = 256 << 10;
@@ -302,22 +303,28 @@ fn a_guest_resumes_on_an_anchored_disk_unless_its_log_would_be_replayed_there() 
 /// waited for no takeover, and the old write replaced a later one that had been acknowledged.
 #[test]
 fn no_late_write_of_a_dead_daemon_replaces_a_later_one_of_its_machine() {
-    // The guest resumes, or is killed and started again.
-    for next_process in [1, 2] {
+    // The guest resumes, is killed and started again, or runs in another PID namespace.
+    for processes in [[Some(1); 2], [Some(1), Some(2)], [None; 2]] {
         with_volume(async |env, lun| {
             let other = mount(env, "b").await;
-            served(&[&other], write_after_a_dead_daemon(env, lun, &other, next_process)).await;
+            served(&[&other], write_after_a_dead_daemon(env, lun, &other, processes)).await;
         });
     }
 }
 
-async fn write_after_a_dead_daemon(env: &Env, lun: &MemoryLun, other: &Rc<Volume>, process: u64) {
+async fn write_after_a_dead_daemon(
+    env: &Env,
+    lun: &MemoryLun,
+    other: &Rc<Volume>,
+    processes: [Option<u64>; 2],
+) {
+    let [earlier, later] = processes.map(|pid| pid.and_then(client));
     let dying = mount(env, "a").await;
     let on = machine(1);
     let (id, _theirs) = served(&[&dying], async {
         let id = anchored(&dying).await;
         let ours = Export::new(&dying, &on, id, true).await;
-        ours.enter(1).await.unwrap();
+        ours.file.enter(earlier, Attachment::Client).await.unwrap();
         let theirs = guest_on(other, 2, id).await;
         let second = Duration::from_secs(1);
         let late = Fault::Late { error: 10 * second, landing: second };
@@ -326,7 +333,7 @@ async fn write_after_a_dead_daemon(env: &Env, lun: &MemoryLun, other: &Rc<Volume
         (id, theirs)
     })
     .await;
-    on.processes.borrow_mut().retain(|pid| *pid == process);
+    on.processes.borrow_mut().retain(|pid| Some(*pid) == processes[1]);
     // Under the old name, the mount of a local LUN would be refused until the write has ended.
     let next = mount(env, "c").await;
     let drain = async {
@@ -336,7 +343,7 @@ async fn write_after_a_dead_daemon(env: &Env, lun: &MemoryLun, other: &Rc<Volume
     let resume = async {
         let export = Export::new(&next, &on, id, true).await;
         assert_eq!(export.file.read(0, 1).await.unwrap(), [0], "the write is in flight");
-        export.enter(process).await.unwrap();
+        export.file.enter(later, Attachment::Client).await.unwrap();
         export.write(0, &[2; 512]).await;
         sleep(env, 2_000).await;
         assert_eq!(export.file.read(0, 1).await.unwrap(), [2]);
@@ -365,17 +372,15 @@ fn the_unanswered_write_of_a_guest_may_land_after_that_of_another_guest() {
 }
 
 #[test]
-fn a_client_waits_for_a_live_daemon_of_its_machine_only_if_both_serve_it() {
+fn only_the_first_client_of_an_export_waits_for_a_live_daemon_of_its_machine() {
     beside_a_host_that_hangs(async |env, _, [a, b]| {
         served(&[b], async {
-            let (id, on) = (anchored(a).await, machine(1));
-            let first = Export::new(a, &on, id, true).await;
-            let second = Export::new(b, &on, id, true).await;
-            first.enter(1).await.unwrap();
-            within(env, 500, second.enter(2)).await.unwrap();
+            let id = anchored(a).await;
+            let _first = within(env, 500, guest_on(a, 1, id)).await;
             let began = env.clock.now();
-            within(env, 4_000, second.enter(1)).await.unwrap();
+            let second = within(env, 4_000, guest_on(b, 2, id)).await;
             assert!(env.clock.now().since(began) > Duration::from_secs(1), "two heartbeats");
+            within(env, 500, second.enter(2)).await.unwrap();
             assert_eq!(a.counters().takeovers + b.counters().takeovers, 0);
         })
         .await;

@@ -27,8 +27,8 @@ impl BlockFile {
         Box::pin(async move {
             self.ensure_same_file(client)?;
             let Some(log) = self.redo_log() else { return Ok(()) };
-            if self.is_anchored() {
-                Box::pin(self.outlast_dead_daemons(client)).await?;
+            if let Some(anchor) = &self.anchor {
+                Box::pin(self.outlast_dead_daemons(anchor)).await?;
             }
             let _admission = log.admission.lock().await;
             for _ in 0..DEATHS_MAX {

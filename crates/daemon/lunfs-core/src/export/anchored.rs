@@ -9,27 +9,28 @@
 //!
 //! Invariants:
 //! - The marker is stored before the map is read, and removed after the last request has ended.
-//! - A client starts after the last write of a dead daemon that has served it, or a process before
-//!   it on its machine. No lock orders the two.
+//! - A client starts after the last write of each daemon that has died on its machine before the
+//!   export started. No lock orders the two.
 //! - No request changes metadata. So none has an entry in the redo log, or a change time.
 //! - Only whole sectors are written: a read-modify-write could undo the write of another host.
 //! - Every flush reaches the LUN, since a guest may rely on it for the writes of other hosts.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lunfs_format::Holder;
 
-use super::machine::Client;
 use super::redo_log::{Change, RedoLog};
 use super::{BlockFile, Writable};
 use crate::data::transfer::DirectPermit;
 use crate::device::policy::Origin;
 use crate::env::Instant;
 use crate::error::{Error, Kind, Result};
-use crate::file::exported::HAS_MAP;
+use crate::file::exported::{HAS_MAP, is_of_daemon};
 use crate::map_cache::{FileIo, Opening, Route, Segment, WriteOpening, WriteTerms};
 use crate::range_lock::{ImagePart, ImageUse};
 use crate::types::{Attr, FileId};
@@ -58,6 +59,9 @@ pub(super) struct Anchor {
     /// As the disk had them when the export started.
     attr: Attr,
     growth: Rc<Growth>,
+    started: Instant,
+    /// The other daemons that had a marker then, until they are known to be harmless.
+    earlier_daemons: RefCell<BTreeSet<Holder>>,
     /// The last admission could not list its client, so the next change must.
     pub has_unlisted_client: Cell<bool>,
 }
@@ -80,14 +84,24 @@ impl BlockFile {
     pub(super) async fn take_anchor(&mut self) -> Result<()> {
         let marker_owner = MARKER_OWNERS + self.volume.device.nonce() % MARKER_OWNERS;
         let attr = self.volume.files.getattr(self.id).await?;
-        let (top, growth, has_unlisted_client) = Default::default();
         // First, so that a failure removes the marker.
-        let anchor =
-            self.anchor.insert(Anchor { marker_owner, top, attr, growth, has_unlisted_client });
+        let anchor = self.anchor.insert(Anchor {
+            marker_owner,
+            top: Cell::default(),
+            attr,
+            growth: Rc::default(),
+            started: self.volume.device.now(),
+            earlier_daemons: RefCell::default(),
+            has_unlisted_client: Cell::default(),
+        });
         let (pid, part) = (self.volume.members.options.identity.pid, ImagePart::Marker(HAS_MAP));
         let marker = ImageUse { export: marker_owner, pid, writes: true, shared: false, part };
         let conflicts = self.volume.file_locks.lock_image(self.id, &marker).await?;
         assert!(conflicts.is_empty(), "R49: a marker conflicts with no lock");
+        let locks = self.volume.file_locks.range_locks(self.id).await?;
+        let markers = locks.iter().filter(|lock| is_of_daemon(lock) && lock.first == HAS_MAP);
+        let daemons = markers.map(|lock| lock.lock_owner.host);
+        anchor.earlier_daemons.replace(daemons.filter(|host| *host != self.volume.me()).collect());
         anchor.top.set(Some(self.volume.disks.load_anchored(self.id, &self.cache).await?));
         Ok(())
     }
@@ -129,25 +143,21 @@ impl BlockFile {
         self.volume.disks.load_anchored(self.id, &self.cache).await.map(drop)
     }
 
-    /// Waits until no dead daemon of this machine can still write for this client, or for a process
-    /// that has ended. Such a write could replace a later one that is acknowledged.
-    pub(super) async fn outlast_dead_daemons(&self, client: Option<Client>) -> Result<()> {
+    /// Waits until each daemon of this machine that had the map before this export has been taken
+    /// over, or has shown that it is alive. Its write could otherwise replace a later one.
+    pub(super) async fn outlast_dead_daemons(&self, anchor: &Anchor) -> Result<()> {
         let members = &self.volume.members;
-        let began = self.volume.device.now();
-        let is_superseded = |&[pid, start]: &[u64; 2]| {
-            let process = Client { pid, start, socket: 0 };
-            process.is(client) || !self.machine.is_alive(&process)
-        };
         let have_ended = async || {
-            let mut listings = self.listings_of_machine().await?;
-            listings.retain(|listing| listing.processes.iter().any(is_superseded));
-            for daemon in listings.into_iter().map(|listing| listing.host) {
-                let is_alive = daemon == members.me() || members.was_alive_after(daemon, began);
-                if !is_alive && members.confirm_incarnation(daemon).await? {
-                    return Ok(false);
-                }
+            let mut unproven = Vec::new();
+            let earlier = anchor.earlier_daemons.borrow().clone();
+            for daemon in earlier {
+                let may_write_late = members.confirm_incarnation(daemon).await?
+                    && members.is_of_this_boot(daemon)
+                    && !members.was_alive_after(daemon, anchor.started);
+                unproven.extend(may_write_late.then_some(daemon));
             }
-            Ok(true)
+            anchor.earlier_daemons.borrow_mut().retain(|daemon| unproven.contains(daemon));
+            Ok(unproven.is_empty())
         };
         if members.recover_until(have_ended).await? {
             return Ok(());

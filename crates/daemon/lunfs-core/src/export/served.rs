@@ -34,15 +34,7 @@ fn process_of(client: &Client) -> [u64; 2] {
 impl BlockFile {
     /// The listings of this machine's daemons that have this process. Takes no lock.
     pub(super) async fn listings_of(&self, client: Option<Client>) -> Result<Vec<Listing>> {
-        let Some(client) = client else { return Ok(Vec::new()) };
-        let mut listings = self.listings_of_machine().await?;
-        listings.retain(|listing| listing.processes.contains(&process_of(&client)));
-        Ok(listings)
-    }
-
-    /// The listings of this machine's daemons. Takes no lock.
-    pub(super) async fn listings_of_machine(&self) -> Result<Vec<Listing>> {
-        let Some(log) = self.redo_log() else { return Ok(Vec::new()) };
+        let Some((log, client)) = self.redo_log().zip(client) else { return Ok(Vec::new()) };
         let reading = self.volume.inodes.with_metadata(self.id, async |view| {
             let read = |name| read_value(view, &view.inode.xattrs, name);
             let mut all = listings::decode(&read(CLIENTS_XATTR).await?.unwrap_or_default());
@@ -50,7 +42,7 @@ impl BlockFile {
             Ok(all)
         });
         let (mut all, key) = (reading.await?, log_key(&log.location)?);
-        all.retain(|listing| listing.key == key);
+        all.retain(|it| it.key == key && it.processes.contains(&process_of(&client)));
         Ok(all)
     }
 

@@ -180,6 +180,12 @@ impl Membership {
         self.with_peer(host, |peer| peer.images[OVERLAP_MAX - late].0 > since) == Some(true)
     }
 
+    /// Whether a host whose slot has just been read has run in this boot of this machine.
+    pub(crate) fn is_of_this_boot(&self, host: Holder) -> bool {
+        let boot = self.with_peer(host, |peer| peer.observation.seen().boot);
+        boot == Some(self.options.identity.boot)
+    }
+
     /// `None` unless the last read of its slot showed this incarnation.
     fn with_peer<T>(&self, host: Holder, read: impl FnOnce(&MonitoredSlot) -> T) -> Option<T> {
         let monitored = self.monitored.borrow();

@@ -20,7 +20,7 @@ pub fn machine(boot: u8) -> Rc<MemoryMachine> {
     machine
 }
 
-fn client(pid: u64) -> Option<Client> {
+pub fn client(pid: u64) -> Option<Client> {
     Some(Client { pid, start: 1, socket: 1 })
 }
 
