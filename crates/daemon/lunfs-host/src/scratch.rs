@@ -78,6 +78,19 @@ pub fn with_failing<T: Send>(call: libc::c_long, error: i32, work: impl FnOnce()
     std::thread::scope(|scope| scope.spawn(failing).join().expect("the work does not panic"))
 }
 
+/// The user of [`as_nobody`].
+pub const NOBODY: u32 = 65534;
+
+/// Runs `work` on a thread without privileges.
+pub fn as_nobody<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let unprivileged = || {
+        let nobody = rustix::process::Uid::from_raw(NOBODY);
+        rustix::thread::set_thread_uid(nobody).expect("the test runs as root");
+        work()
+    };
+    std::thread::scope(|scope| scope.spawn(unprivileged).join().expect("the work does not panic"))
+}
+
 /// Runs `work` on a thread that can open no file.
 pub fn without_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     with_failing(libc::SYS_openat, libc::EMFILE, work)

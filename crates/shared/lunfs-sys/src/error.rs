@@ -63,6 +63,11 @@ impl HostError {
         self.source.as_ref().map(io::Error::kind)
     }
 
+    /// The number of its cause, for those that have no kind.
+    pub fn errno(&self) -> Option<i32> {
+        self.source.as_ref()?.raw_os_error()
+    }
+
     /// The message and its cause on one line.
     pub fn full_message(&self) -> String {
         match &self.source {

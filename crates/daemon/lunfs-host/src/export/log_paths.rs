@@ -224,5 +224,7 @@ mod tests {
             |path| LogPaths::new(Path::new(""), VolumeId([7; 16]), &lun).may_be_on(path);
         assert!(!may_be_on(image.path()) && !may_be_on(Path::new("/nowhere")));
         assert!(with_failing(libc::SYS_pread64, libc::EIO, || may_be_on(image.path())));
+        // The former device of a LUN that has returned under another number is offline.
+        assert!(!with_failing(libc::SYS_openat, libc::ENXIO, || may_be_on(image.path())));
     }
 }

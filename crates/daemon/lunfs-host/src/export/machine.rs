@@ -33,16 +33,14 @@ pub struct HostMachine {
     pub failed_flushes: u64,
 }
 
-impl HostMachine {
-    /// A daemon without access to another user's directory works without logs. The listings refuse
-    /// the clients of that user's daemons.
-    fn means_no_log(&self, error: &io::Error) -> bool {
-        let is_ours = |directory: fs::Metadata| directory.uid() == geteuid().as_raw();
-        match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => true,
-            io::ErrorKind::PermissionDenied => !fs::metadata(&self.directory).is_ok_and(is_ours),
-            _ => false,
-        }
+/// A daemon works without the logs of another user, and without that user's directory. The listings
+/// refuse the clients of that user's daemons.
+fn means_no_log(path: &Path, error: &io::Error) -> bool {
+    let is_ours = |file: fs::Metadata| file.uid() == geteuid().as_raw();
+    match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => true,
+        io::ErrorKind::PermissionDenied => !fs::metadata(path).is_ok_and(is_ours),
+        _ => false,
     }
 }
 
@@ -73,7 +71,7 @@ impl Machine for HostMachine {
 
     fn logs(&self) -> io::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(&self.directory) {
-            Err(e) if self.means_no_log(&e) => return Ok(Vec::new()),
+            Err(e) if means_no_log(&self.directory, &e) => return Ok(Vec::new()),
             entries => entries?,
         };
         let mut logs = Vec::new();
@@ -97,7 +95,7 @@ impl Machine for HostMachine {
             }
         };
         match opened {
-            Err(e) if self.means_no_log(&e) && how != Open::Created => Ok(None),
+            Err(e) if means_no_log(path, &e) && how != Open::Created => Ok(None),
             opened => Ok(opened?.map(|file| Arc::new(Log::new(file)) as _)),
         }
     }
@@ -181,9 +179,10 @@ mod tests {
     use lunfs_core::env::Instant;
     use lunfs_core::export::redo_log::{Change, LogLocation, RedoLog, sweep};
     use lunfs_format::{Holder, Incarnation, SlotNo};
+    use lunfs_needs::test_needs;
 
     use super::*;
-    use crate::scratch::{block_on, without_descriptors};
+    use crate::scratch::{NOBODY, as_nobody, block_on, without_descriptors};
 
     /// A log in a directory of its own, whose client is this process.
     struct Fixture(LogLocation, Client);
@@ -272,6 +271,17 @@ mod tests {
         fs::create_dir(directory.join("no log")).unwrap();
         assert!(without_descriptors(|| machine.logs()).is_err());
         assert_eq!(machine.logs().unwrap(), [fixture.0.path.as_path()]);
+    }
+
+    /// One log of root would otherwise keep a user's daemon from admitting any client.
+    #[test_needs(root)]
+    fn the_log_of_another_user_is_no_error() {
+        let fixture = Fixture::new();
+        let _log = fixture.serving(fixture.1);
+        let path = &fixture.0.path;
+        let machine = HostMachine { directory: path.parent().unwrap().into(), failed_flushes: 0 };
+        std::os::unix::fs::chown(&machine.directory, Some(NOBODY), None).unwrap();
+        assert!(as_nobody(|| machine.open_log(path, Open::Unlocked)).unwrap().is_none());
     }
 
     /// A daemon that was out of descriptors took a waiting VM for ended, and dropped it from its

@@ -247,9 +247,11 @@ impl Source {
         self.ensure_no_flush_error()
     }
 
-    /// Whether an error of `open` shows that no host can use that name: it is gone, or unfit.
+    /// Whether an error of `open` shows that no host can use that name: it is gone, offline,
+    /// empty or unfit.
     pub(crate) fn is_no_lun(error: &HostError) -> bool {
         matches!(error.kind(), None | Some(io::ErrorKind::NotFound | io::ErrorKind::InvalidInput))
+            || matches!(error.errno(), Some(libc::ENXIO | libc::ENOMEDIUM))
     }
 
     /// Whether a block device may have a volatile write cache, as the kernel sees it.

@@ -114,6 +114,8 @@ fn hosts_on_backing_file(number: u64) -> Result<Option<String>> {
     for name in siblings.chain(image.map(|_| own.backing.clone())) {
         let source = match Source::open(&name, Access::ReadOnly) {
             Err(e) if Source::is_no_lun(&e) => continue,
+            // A user may be given a loop device, but neither its image nor the other devices.
+            Err(e) if e.kind() == Some(std::io::ErrorKind::PermissionDenied) => continue,
             source => source?,
         };
         if let Some(slot) = host_on(&source)? {

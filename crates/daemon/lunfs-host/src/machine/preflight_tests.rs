@@ -1,7 +1,7 @@
 //! The preflight checks on synthetic and real sources.
 
 use std::fs::OpenOptions;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt as _};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use lunfs_needs::test_needs;
 
 use super::*;
 use crate::lun::ExclusiveOpen;
-use crate::scratch::{LoopDevice, Scratch, block_on, with_failing};
+use crate::scratch::{LoopDevice, Scratch, as_nobody, block_on, with_failing};
 
 const SIZE: u64 = 64 << 20;
 
@@ -182,6 +182,15 @@ fn a_loop_device_whose_image_cannot_be_examined_is_not_free() {
     let device = LoopDevice::attach(scratch.path(), 512);
     let source = Source::open(device.path(), Access::ReadOnly).unwrap();
     assert!(with_failing(libc::SYS_fstatfs, libc::EIO, || foreign_user_of(&source)).is_err());
+}
+
+#[test_needs(loop_device)]
+fn a_user_of_a_loop_device_needs_no_access_to_its_image() {
+    let image = Scratch::image("private", SIZE);
+    fs::set_permissions(image.path(), fs::Permissions::from_mode(0o600)).unwrap();
+    let device = LoopDevice::attach(image.path(), 512);
+    let number = fs::metadata(device.path()).unwrap().rdev();
+    assert_eq!(as_nobody(|| hosts_on_backing_file(number)).unwrap(), None);
 }
 
 /// `mkfs` treated the device of a mounted volume as unused.
