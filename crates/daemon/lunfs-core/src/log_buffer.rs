@@ -16,6 +16,8 @@
 mod flush;
 pub(crate) mod layout;
 mod segments;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -277,7 +279,7 @@ impl Space {
         state.in_flight.insert(sequence);
         state.index(sequence, at, len);
         let sealed = sequence ^ state.seal;
-        drop(state);
+        drop(state); // Equivalent mutation (delete): the mutex is only held longer.
         self.has_entry = true;
         let Slot { descriptor_at, data_at, .. } = self.slot;
         // Its first word is still that of a durable entry, so a crash now leaves nothing to replay.
@@ -327,19 +329,5 @@ impl fmt::Debug for LogBuffer {
 impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "entry {}", self.sequence)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_discard_of_everything_takes_little_memory() {
-        let buffer = LogBuffer::default();
-        let mut state = buffer.lock();
-        (0..1000).for_each(|n| state.index(n + 1, n << 27, 1 << 27));
-        assert!(state.chunks.len() <= INDEX_MAX + CHUNKS_MAX as usize);
-        assert!(state.last_of(0, 4096) >= 1 && state.last_of(999 << 27, 4096) == 1000);
     }
 }

@@ -36,6 +36,8 @@ mod anchored;
 pub(crate) mod pool;
 mod recall;
 mod region;
+#[cfg(test)]
+mod tests;
 mod write;
 
 use std::collections::BTreeMap;
@@ -165,8 +167,10 @@ impl State {
         let FileIo { range, is_write } = access;
         let len: u64 = segments.iter().map(|segment| segment.len).sum();
         assert_eq!(len, range.end - range.start, "the segments are those of the request");
-        let has_hole = segments.iter().any(|segment| segment.at.is_none());
-        assert!(!(*is_write && has_hole), "R10: each block of a write is allocated");
+        assert!(
+            !is_write || segments.iter().all(|segment| segment.at.is_some()),
+            "R10: each block of a write is allocated"
+        );
         self.in_flight.push(access.clone());
     }
 
@@ -212,11 +216,12 @@ pub struct CachedIo {
 
 impl Drop for CachedIo {
     fn drop(&mut self) {
+        // Equivalent mutation (delete): the entry of a failed write then ends a moment later.
         self.logged = None;
         let mut state = self.cache.lock();
         let index = state.in_flight.iter().position(|access| *access == self.access);
         state.in_flight.swap_remove(index.expect("it was listed when it began"));
-        drop(state);
+        drop(state); // Equivalent mutation (delete): the mutex is only held longer.
         self.cache.ended.notify_waiters();
     }
 }
@@ -368,8 +373,10 @@ impl MapCache {
         (state.reads_until, state.unit, state.size) = (until, unit, size);
         state.clean_until = state.clean_until.map(|_| until);
         if let Some(WriteOpening { now, terms, loan }) = writes {
-            let has_log = terms.may_log && terms.log.is_some();
-            assert!(loan.is_none() || has_log, "R23: each first write can get an entry");
+            assert!(
+                loan.is_none() || (terms.may_log && terms.log.is_some()),
+                "R23: each first write can get an entry"
+            );
             (state.writes_until, state.last_write, state.terms) = (until, now, terms);
             state.layout = loan.map(|(layout, _)| layout);
             state.room = loan.map_or(0, |(_, room)| room);
@@ -395,8 +402,10 @@ impl MapCache {
     pub(crate) fn set_clean(&self, until: Instant, log: &LogBuffer) {
         let mut state = self.lock();
         let is_clean = log.unflushed().is_empty();
-        let has_first_write = state.changes.values().any(|change| change.written != 0);
-        assert!(!(is_clean && has_first_write), "R45: an entry outlasts its queued change");
+        assert!(
+            !is_clean || state.changes.values().all(|change| change.written == 0),
+            "R45: an entry outlasts its queued change"
+        );
         state.clean_until = is_clean.then_some(until);
     }
 

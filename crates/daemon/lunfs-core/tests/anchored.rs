@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{join, select};
 use lunfs_core::env::Env;
 use lunfs_core::export::Attachment;
-use lunfs_core::{Fallocate, FileId, Kind, Progress, Result, Volume, WriteBackLimits};
+use lunfs_core::{DirectEnd, Fallocate, FileId, Kind, Progress, Result, Volume, WriteBackLimits};
 use lunfs_rules::disk_state::Condition;
 
 use crate::support::disks::disk;
@@ -150,6 +150,34 @@ fn no_request_waits_for_a_hung_host_that_holds_the_locks_and_each_is_one_command
         assert!(matches!(waits.await, futures_util::future::Either::Right(_)));
         drop(theirs);
     });
+}
+
+#[test]
+fn a_self_fence_ends_the_direct_requests_and_flushes_of_a_guest_thread() {
+    for has_written in [false, true] {
+        with_volume(async |env, _| {
+            let a = mount(env, "a").await;
+            let (export, write) = served(&[&a], async {
+                let id = anchored(&a).await;
+                let export = guest_on(&a, 1, id).await;
+                match has_written {
+                    true => {
+                        assert!(export.write_direct(&GuestLun(env.lun.clone()), 0, &[1; 512]).await);
+                    }
+                    false => export.file.permit_flushes(),
+                }
+                let other = guest_on(&a, 2, id).await;
+                (export, other.file.permit(0..512, true).await.unwrap().expect("a permit"))
+            })
+            .await;
+            let cache = &export.file.cache;
+            let now = env.clock.now();
+            let is_open = || cache.is_clean(now) || cache.begin(0..512, true, now).is_some();
+            assert!(is_open());
+            a.data.end_direct(write, DirectEnd::InDoubt("it failed".into()));
+            assert!(!is_open());
+        });
+    }
 }
 
 /// QEMU asks for the size with its guest stopped.

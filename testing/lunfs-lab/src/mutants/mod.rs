@@ -48,7 +48,12 @@ use rewrite::Id;
 use sources::Sources;
 
 /// Path prefixes of the code in which every survivor has been judged, so that a new one fails.
-const JUDGED: &[&str] = &[sources::RULES, "crates/daemon/lunfs-core/src/intent/"];
+const JUDGED: &[&str] = &[
+    sources::RULES,
+    "crates/daemon/lunfs-core/src/intent/",
+    "crates/daemon/lunfs-core/src/log_buffer",
+    "crates/daemon/lunfs-core/src/map_cache",
+];
 
 /// A source of checks.
 #[derive(Clone, Copy, Hash, ValueEnum)]

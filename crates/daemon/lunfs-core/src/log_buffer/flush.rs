@@ -38,6 +38,7 @@ impl Overtakers {
 
     /// Forgets the entries before `sequence`, whose descriptors may be reused.
     pub fn forget_before(&mut self, sequence: u64) {
+        // Equivalent mutation (>= with >): no older entry is in flight, so the header drops it.
         self.published.retain(|entry| entry.sequence >= sequence);
     }
 }
@@ -45,6 +46,7 @@ impl Overtakers {
 impl State {
     fn drop_before(&mut self, sequence: u64) {
         assert!(sequence <= self.next, "no later entry counts as durable");
+        // Equivalent mutation (> with >=): nothing changes then.
         if sequence > self.durable {
             self.durable = sequence;
             self.chunks.retain(|_, last| *last >= sequence);

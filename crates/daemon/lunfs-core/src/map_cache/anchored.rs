@@ -105,7 +105,9 @@ mod tests {
     #[test]
     fn a_range_is_split_where_the_lun_is_not_contiguous_and_ends_with_the_map() {
         let (cache, mut first) = (MapCache::default(), AnchoredMap::default());
-        [(100, 10), (110, 10), (500, 5)].into_iter().for_each(|(at, len)| first.push(at, len));
+        [(100, 10), (110, 10), (500, 2), (502, 3)]
+            .into_iter()
+            .for_each(|(at, len)| first.push(at, len));
         assert_eq!(first.runs.len(), 2);
         let mut growth = AnchoredMap::empty_at(first.end());
         growth.push(50, 5);

@@ -172,4 +172,32 @@ mod tests {
         assert_eq!(taken, [Some(1000), Some(1059), Some(1063), None]);
         assert_eq!(pool.take_all(), []);
     }
+
+    #[test]
+    fn a_remainder_no_longer_counts_for_its_stock() {
+        let pool = Pool::default();
+        assert_eq!((pool.take(59), refill(&pool, 1000)), (None, 64));
+        assert_eq!((pool.take(59), refill(&pool, 2000)), (Some(BlockNo(1000)), 128));
+    }
+
+    #[test]
+    fn whole_extents_have_a_larger_stock_of_their_own() {
+        let pool = Pool::default();
+        assert_eq!([pool.take(63), pool.take(64)], [None; 2]);
+        let shortfalls = pool.shortfalls(u64::MAX);
+        let described = shortfalls.iter().map(|it| (it.is_for_extents(), it.run_len(), it.blocks));
+        assert_eq!(Vec::from_iter(described), [(false, 64, 64), (true, 64, 256)]);
+        pool.add(shortfalls[1], 640..768);
+        assert_eq!([pool.take(64), pool.take(64)], [Some(BlockNo(640)), Some(BlockNo(704))]);
+    }
+
+    #[test]
+    fn only_a_stock_of_short_runs_is_taken_back_for_being_overfilled() {
+        for (len, blocks, is_taken) in [(1, 4096, false), (1, 4097, true), (64, 8192, false)] {
+            let pool = Pool::default();
+            assert_eq!(pool.take(len), None);
+            pool.add(pool.shortfalls(u64::MAX)[0], 0..blocks);
+            assert_eq!(!pool.take_idle().is_empty(), is_taken, "{blocks}");
+        }
+    }
 }

@@ -81,3 +81,22 @@ impl MapCaches {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_cache_is_listed_once_until_it_is_dropped_or_loses_its_map() {
+        let caches = MapCaches::default();
+        caches.add(&Arc::default());
+        assert!(caches.is_empty());
+        let cache = Arc::default();
+        (0..2).for_each(|_| caches.add(&cache));
+        assert_eq!((caches.0.borrow().len(), caches.is_empty()), (1, false));
+        caches.recall(Recall::DropMap).now_or_never().expect("no I/O is in flight");
+        assert!(caches.is_empty());
+    }
+}

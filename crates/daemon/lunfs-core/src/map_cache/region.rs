@@ -107,8 +107,7 @@ impl Region {
     }
 
     pub fn insert(&mut self, KnownExtent { index, top, backing, is_committed }: KnownExtent) {
-        let visible = backing.iter().fold(0, |mask, run| mask | run.mask());
-        assert_eq!(visible & top.mask, 0, "the top hides the backing blocks that it has written");
+        assert!(backing.iter().all(|run| run.mask() & top.mask == 0), "the top hides these blocks");
         let mut runs =
             Vec::from_iter(backing.into_iter().map(|run| Run::of(index, Role::Backing, run)));
         runs.extend(top.parts(top.mask).map(|run| Run::of(index, Role::Valid, run)));
@@ -131,6 +130,7 @@ impl Region {
             let start = u64::from(run.first) * BLOCK_SIZE;
             let (from, to) =
                 (start.max(part.from), part.to.min(start + u64::from(run.len) * BLOCK_SIZE));
+            // Equivalent mutation (< with <=): a run that only touches the part adds no byte.
             if from < to {
                 add_segment(segments, None, from - next);
                 add_segment(segments, Some(run.start.offset() + from - start), to - from);
@@ -171,6 +171,7 @@ impl Region {
         assert_eq!(self.allocated(index) & run.mask(), 0, "R12: no block gets space twice");
         let positions = self.positions(index);
         let before = self.runs[positions.clone()]
+            // Equivalent mutation (< with <=): no request sees both a backing and a spare run.
             .partition_point(|known| u64::from(known.first) < run.first);
         self.runs.insert(positions.start + before, Run::of(index, Role::Spare, run));
     }
@@ -219,6 +220,7 @@ mod tests {
         region.add_space(70, run(2, 3, 500));
         assert_eq!(located(&region, false), [(None, 1), (Some(100), 6), (None, 1)]);
         assert_eq!(located(&region, true), [(None, 2), (Some(500), 3), (None, 3)]);
+        assert_eq!(region.top(70).mask, 0);
         region.set_valid(70, 0b1000);
         let read = [(None, 1), (Some(100), 2), (Some(501), 1), (Some(103), 3), (None, 1)];
         assert_eq!(located(&region, false), read);
@@ -228,6 +230,7 @@ mod tests {
             region.top(70),
             MapEntry { runs: vec![run(2, 3, 500)], mask: 0b1_1100, zeroes: 0 }
         );
+        assert_eq!(region.bytes(), 16 * region.runs.capacity());
         region.forget(70);
         assert!(region.own_blocks(70).is_none() && region.runs.len() == 2);
     }

@@ -187,7 +187,7 @@ impl MapCache {
     pub fn reserve_ahead(&self, len: u64) -> Option<Space> {
         let state = self.lock();
         let log = state.terms.log.clone().filter(|_| state.is_logging)?;
-        drop(state);
+        drop(state); // Equivalent mutation (delete): the mutex is only held longer.
         log.reserve(len).ok()?
     }
 }
@@ -238,7 +238,7 @@ impl CachedIo {
             state.changes.entry(index).or_default().written |= written;
             cache.change_extent(index, |region| region.set_valid(index, written));
         }
-        drop(state);
+        drop(state); // Equivalent mutation (delete): the mutex is only held longer.
         // R24: after the change is queued. A flush that covers the entry must commit that change,
         // or a crash would leave neither.
         entry.publish()
