@@ -201,6 +201,13 @@ fn only_the_last_space_gives_unused_memory_back() {
 }
 
 #[test]
+fn a_space_keeps_its_memory_although_its_segment_has_no_entry() {
+    let (log, _) = armed();
+    let spaces = [space(&log, PAGE), space(&log, PAGE)];
+    assert_eq!(spaces.each_ref().map(place), [(0, 0), (1, 1)]);
+}
+
+#[test]
 fn memory_is_allocated_in_steps_and_freed_when_it_is_durable_and_idle() {
     let (log, file) = armed();
     let start = LAYOUT.start_of(0);

@@ -251,6 +251,7 @@ fn the_end_of_a_loan_ends_its_writes_and_discards_their_changes() {
     rig.write(0..B);
     rig.cache.end_loan();
     assert_eq!((rig.cache.changed_count(), rig.way(first_block_of(1), true, NOW)), (0, "look up"));
+    assert_eq!(rig.cache.pool.take(1), None, "R12: the core frees those blocks");
 }
 
 #[test]
@@ -259,6 +260,25 @@ fn an_idle_writer_is_closed_although_it_reads() {
     let _read = rig.cache.begin(0..B, false, NOW).unwrap();
     let times = [NOW + WRITER_IDLE / 2, NOW + WRITER_IDLE];
     assert_eq!(times.map(|now| rig.cache.close_if_idle(now)), [true, false]);
+}
+
+#[test]
+fn an_idle_writer_counts_until_the_core_has_taken_its_changes() {
+    let rig = Rig::new(8);
+    rig.write(0..B);
+    assert!(rig.cache.close_if_idle(NOW + WRITER_IDLE));
+    assert!(rig.cache.take_change(0).is_some() && !rig.cache.close_if_idle(NOW + WRITER_IDLE));
+}
+
+#[test]
+fn first_writes_to_an_extent_may_begin_in_any_order_and_outlast_its_map() {
+    let rig = Rig::new(8);
+    let writes = [2, 0, 4].map(|block| rig.begin(block * B..(block + 1) * B));
+    let addresses = writes.each_ref().map(|write| write.segments[0].at.map(|at| at / B));
+    assert_eq!(addresses, [1000, 1001, 1002].map(Some));
+    rig.cache.forget(0);
+    assert!(writes.into_iter().all(|write| !write.needs_entry() && write.complete()));
+    assert_eq!(rig.cache.take_change(0).unwrap().written, 0b10101);
 }
 
 #[test]
