@@ -179,6 +179,11 @@ impl Checkers {
         self.leases.holder(owner).is_some()
     }
 
+    /// Whether the process has freed its slot itself. It may still be unregistering.
+    pub fn has_left(&self, owner: Owner) -> bool {
+        self.leases.has_left(owner)
+    }
+
     /// Whether a claimer has confirmed the fence of a process on an array, and begun its replay.
     pub fn is_in_recovery(&self, owner: Owner) -> bool {
         let host = self.leases.holder(owner);

@@ -162,7 +162,9 @@ fn a_self_fence_ends_the_direct_requests_and_flushes_of_a_guest_thread() {
                 let export = guest_on(&a, 1, id).await;
                 match has_written {
                     true => {
-                        assert!(export.write_direct(&GuestLun(env.lun.clone()), 0, &[1; 512]).await);
+                        assert!(
+                            export.write_direct(&GuestLun(env.lun.clone()), 0, &[1; 512]).await
+                        );
                     }
                     false => export.file.permit_flushes(),
                 }
@@ -229,6 +231,24 @@ fn an_anchor_stays_until_the_last_export_has_ended_or_its_host_is_fenced() {
         while a.disks.remove_anchor(id).await.is_err() {}
         assert_eq!(a.counters().takeovers, 1);
         assert_eq!(a.data.read(id, 0, 512).await.unwrap(), [7; 512]);
+    });
+}
+
+/// The simulator counted the export until its process had ended.
+#[test]
+fn an_export_that_outlives_the_unmount_neither_writes_nor_keeps_the_anchor() {
+    beside_a_host_that_hangs(async |env, _, [a, b]| {
+        let direct = GuestLun(env.lun.clone());
+        let id = anchored(a).await;
+        let export = then_unmount(b, async {
+            let export = guest_on(b, 2, id).await;
+            assert!(export.write_direct(&direct, 0, &[1; 512]).await);
+            export
+        })
+        .await;
+        a.disks.remove_anchor(id).await.unwrap();
+        assert!(export.file.write(Some(&direct), 0, vec![2; 512]).await.is_err());
+        assert_eq!(a.data.read(id, 0, 1).await.unwrap(), [1]);
     });
 }
 

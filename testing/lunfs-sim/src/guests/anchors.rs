@@ -59,7 +59,9 @@ impl Export {
             let before = exports.borrow().clone();
             disks.remove_anchor(id).await?;
             self.confirm_alive().await;
-            if exports.borrow().iter().any(|it| before.contains(it) && self.is_serving(Some(it.0)))
+            let may_write =
+                |daemon| self.is_serving(Some(daemon)) && !self.world.checkers.has_left(daemon);
+            if exports.borrow().iter().any(|export| before.contains(export) && may_write(export.0))
             {
                 self.world.findings.add(self.owner, "R49: an anchor is removed under an export");
             }
