@@ -118,8 +118,8 @@ impl GuestOptions {
         GuestOptions { rivals, neighbours, deaths: drawn.deaths / 10, ..drawn }
     }
 
-    /// Whether each daemon gets a new name, with which it can mount a local LUN before the writes of
-    /// its predecessor have ended.
+    /// Whether each daemon gets a new name, with which it can mount a local LUN before the writes
+    /// of its predecessor have ended.
     pub fn renames_hosts(&self) -> bool {
         self.aim == Some(Aim::LateAnchoredWrite)
     }

@@ -1,8 +1,8 @@
 //! The map cache and the entries of the redo log, with real threads in orders that shuttle chooses.
 //!
-//! The source files are those of `lunfs-core`. Only their mutex differs: it lets the scheduler switch
-//! threads. The rest of the core runs on one thread, so `Core` stands in for it, and makes its calls
-//! in the same order. Weak memory is not explored.
+//! The source files are those of `lunfs-core`. Only their mutex differs: it lets the scheduler
+//! switch threads. The rest of the core runs on one thread, so `Core` stands in for it, and makes
+//! its calls in the same order. Weak memory is not explored.
 //!
 //! | file | contents |
 //! |---|---|

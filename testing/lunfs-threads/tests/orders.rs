@@ -1,4 +1,4 @@
-//! Guest threads beside the core. In each order, every read is checked, and a crash after every step.
+//! Guest threads beside the core. Every read is checked, and a crash after every step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -32,7 +32,7 @@ const NARROWER: &[(&str, &[&str])] = &[
     ("lunfs-testkit", &["lunfs-format", "lunfs-core", "lunfs-check"]),
     ("lunfs-sim", &["lunfs-format", "lunfs-rules", "lunfs-core", "lunfs-check", "lunfs-testkit"]),
     ("lunfs-model", &["lunfs-format", "lunfs-rules", "lunfs-core"]),
-    ("lunfs-threads", &["lunfs-format", "lunfs-rules"]),
+    ("lunfs-threads", &["lunfs-features", "lunfs-format", "lunfs-rules"]),
     ("lunfs-lab", &["lunfs-array", "lunfs-harness", "xtask"]),
     ("xtask", &["lunfs-harness"]),
 ];

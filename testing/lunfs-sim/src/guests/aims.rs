@@ -30,7 +30,7 @@ pub enum Aim {
     TrimBesideWrite,
     /// A guest flushes and reads overlapping writes, beside an older one. Then its daemon dies.
     OverlappingWrites,
-    /// A daemon dies in a write to an anchored disk, and the next one mounts before that has landed.
+    /// A daemon dies in a write to an anchored disk, and the next one mounts before that lands.
     LateAnchoredWrite,
 }
 

@@ -274,8 +274,9 @@ fn an_idle_writer_counts_until_the_core_has_taken_its_changes() {
 fn first_writes_to_an_extent_may_begin_in_any_order_and_outlast_its_map() {
     let rig = Rig::new(8);
     let writes = [2, 0, 4].map(|block| rig.begin(block * B..(block + 1) * B));
-    let addresses = writes.each_ref().map(|write| write.segments[0].at.map(|at| at / B));
-    assert_eq!(addresses, [1000, 1001, 1002].map(Some));
+    let segments = rig.begin(0..5 * B).segments.clone();
+    let addresses = segments.iter().map(|segment| segment.at.unwrap() / B);
+    assert_eq!(Vec::from_iter(addresses), [1001, 1003, 1000, 1004, 1002]);
     rig.cache.forget(0);
     assert!(writes.into_iter().all(|write| !write.needs_entry() && write.complete()));
     assert_eq!(rig.cache.take_change(0).unwrap().written, 0b10101);

@@ -173,7 +173,7 @@ impl Membership {
         joined.is_some_and(|joined| self.was_alive_after(holder_of(host), joined))
     }
 
-    /// Whether this host has seen one heartbeat more since then than a dead host can have in flight.
+    /// Whether a host has since shown one heartbeat more than a dead one can have in flight.
     pub(crate) fn was_alive_after(&self, host: Holder, since: Instant) -> bool {
         let late = if self.device.intents.get().is_some() { OVERLAP_MAX } else { 1 };
         // Equivalent mutation (> with >=): one nanosecond.
