@@ -128,6 +128,11 @@ fn a_write_of_four_hosts_takes_one_command() {
             text.lines().filter(|line| line.starts_with("lunfs_io_duration_seconds_count"));
         counts.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
+    // The first client of an export reads the slots until the other mounts have shown life.
+    ok(
+        &fixture,
+        "for h in a b c d; do qemu-io -f raw -t none -c 'write 0 512' $h.raw & done; wait",
+    );
     let (before, start) = (commands(), Instant::now());
     ok(
         &fixture,

@@ -61,6 +61,8 @@ fn a_killed_batch_goes_on_with_the_same_ids_and_a_failure_stops_no_other_vm() {
         printf '%s\\n' ethernet1.present=1 ethernet1.networkName=DMZ >>old/c/c.vmx
         printf '%s\\n' '# the map' 'VM Network=vmbr1,tag=20' Other=vmbr2 >map",
     );
+    // All have one UUID, so files of the same instant would make them copies of each other.
+    ok(&fixture, "touch -d yesterday old/d/*");
     let options = "--all --to a --vmid 100 --storage ds --bridges-from map";
     let dry = import(&fixture, &format!("{options} --dry-run"), 1);
     assert_eq!(summary(&dry), "b:failed:null c:ready:100 d:ready:102 e:ready:103");

@@ -79,6 +79,8 @@ fn a_failed_job_and_a_stalled_fill_show_on_each_host_until_they_are_repeated_or_
 fn a_thick_disk_stays_thick_under_routines_or_each_host_says_why_not() {
     let site = Site::new("thick");
     let (_b, _far) = (site.fixture.mount("b"), with_far_site(&site));
+    let free_mib = || site.ok("echo $(($(stat -f -c '%a * %S' a) >> 20))").parse::<u64>().unwrap();
+    let at_first = free_mib();
     site.ok("init; lunfs disk create a/d --size 32M --provision thick; put a/d 0 8192");
     site.ok("lunfs backup create a/d; lunfs replicate a/d --to far:$PWD/far; put a/d 4 1");
     assert!(site.read_by_backup("a/d") < 20);
@@ -87,9 +89,8 @@ fn a_thick_disk_stays_thick_under_routines_or_each_host_says_why_not() {
     site.ok(&format!("{}; put a/d 0 8192; sync a/d; rm a/f*", leave(8)));
 
     site.ok("lunfs disk delete a/d");
-    wait_until("the space is back", || {
-        site.run("[ $(stat -f -c %a a) -gt 40000 ]").status.success()
-    });
+    // Space that returns later would let the next disk stay thick.
+    wait_until("all space is back", || free_mib() + 4 >= at_first);
     site.ok("lunfs disk create a/e --size 16M --provision thick");
     site.ok(&format!("{}; lunfs backup create a/e 2>&1 | grep 'thick, but short'", leave(40)));
     wait_until("the other host knows", || codes(&site, "b").contains("disk_short"));

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use lunfs_api::reply::{Machine, Reservation};
 use lunfs_format::SUPERBLOCK_COPIES;
 use lunfs_harness::vmdk::{Delta, Vm};
-use lunfs_harness::{Fixture, stderr_of};
+use lunfs_harness::{Fixture, stderr_of, wait_until};
 use lunfs_needs::test_needs;
 use serde_json::{Value, json};
 
@@ -367,6 +367,9 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
          >/etc/lunfs/backup.env
          lunfs disk create a/b --size 4M; dd if=/dev/urandom bs=1M count=4 1<>a/b",
     );
+    wait_until("the daemon has seen the removal of the workload", || {
+        crate::lines::run(fixture, "lunfs status").status.success()
+    });
     all.run(&["backup init", "backup create a/b --monitor 1d", "status", "expect list"]);
     all.run(&["expect add backup a/b --within 2d", "expect remove backup a/b"]);
     all.run(&[&format!("replicate a/b --to {}/far", shell("mkdir a/far; realpath a"))]);
