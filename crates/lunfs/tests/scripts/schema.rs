@@ -367,9 +367,6 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
          >/etc/lunfs/backup.env
          lunfs disk create a/b --size 4M; dd if=/dev/urandom bs=1M count=4 1<>a/b",
     );
-    wait_until("the daemon has seen the removal of the workload", || {
-        crate::lines::run(fixture, "lunfs status").status.success()
-    });
     all.run(&["backup init", "backup create a/b --monitor 1d", "status", "expect list"]);
     all.run(&["expect add backup a/b --within 2d", "expect remove backup a/b"]);
     all.run(&[&format!("replicate a/b --to {}/far", shell("mkdir a/far; realpath a"))]);
@@ -412,6 +409,10 @@ fn run_ha_commands(all: &mut Comparison<'_>) {
         "ha stop w --volume a",
         "ha remove w --volume a",
     ]);
+    // On a volume without workloads, the daemon keeps the last report of an agent that is killed.
+    wait_until("the agent has reported the removal", || {
+        !lunfs_harness::problems(all.fixture, "a").iter().any(|code| code.starts_with("ha_"))
+    });
 }
 
 fn run_export_commands(all: &mut Comparison<'_>) {
