@@ -251,7 +251,7 @@ impl Source {
     /// empty or unfit.
     pub(crate) fn is_no_lun(error: &HostError) -> bool {
         matches!(error.kind(), None | Some(io::ErrorKind::NotFound | io::ErrorKind::InvalidInput))
-            || matches!(error.errno(), Some(libc::ENXIO | libc::ENOMEDIUM))
+            || matches!(error.errno(), Some(libc::ENXIO | libc::ENOMEDIUM | libc::ENOSYS))
     }
 
     /// Whether a block device may have a volatile write cache, as the kernel sees it.

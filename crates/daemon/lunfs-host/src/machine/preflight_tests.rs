@@ -182,6 +182,8 @@ fn a_loop_device_whose_image_cannot_be_examined_is_not_free() {
     let device = LoopDevice::attach(scratch.path(), 512);
     let source = Source::open(device.path(), Access::ReadOnly).unwrap();
     assert!(with_failing(libc::SYS_fstatfs, libc::EIO, || foreign_user_of(&source)).is_err());
+    // No host can open an image on a file system that lacks this call.
+    assert!(with_failing(libc::SYS_fstatfs, libc::ENOSYS, || foreign_user_of(&source)).is_ok());
 }
 
 #[test_needs(loop_device)]
