@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn pools_the_mover_and_vmfs_select_their_tests_on_mounts() {
         for (path, module) in [
-            ("crates/clients/lunfs-pool/src/moves/plain.rs", "pools"),
+            ("crates/clients/lunfs-pool/src/plain.rs", "pools"),
             ("crates/clients/lunfs-pool/src/survey.rs", "pools"),
             ("crates/clients/lunfs-mover/src/relocate/link.rs", "live_moves"),
             ("crates/clients/lunfs-vmfs/src/map.rs", "vmfs"),

@@ -19,14 +19,14 @@ use lunfs_cli::backup::Archive;
 use lunfs_cli::backup::output::{Archived, Examined};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, is_refused_by};
+use lunfs_client::failure::{failure_of, is_absent, is_refused_by};
+use lunfs_disks::backing::{self, Change};
+use lunfs_disks::list;
 use lunfs_mover::job::{Disks, Job};
-use lunfs_mover::plan::id_of;
+use lunfs_mover::plan::{BACKED_UP, id_of};
 use lunfs_mover::scrub::is_damage;
 use lunfs_mover::{instant, pipeline};
-use lunfs_pool::backing::{self, Change};
-use lunfs_pool::disks::list;
-use lunfs_pool::resolve::{self, Target};
+use lunfs_paths::resolve::{self, Target};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -38,13 +38,11 @@ use lunfs_terminal::out::{errln, outln};
 use lunfs_terminal::size::Size;
 
 use crate::catalogue::Catalogue;
-use crate::create;
 use crate::manifest::Layout;
 use crate::pin::Pins;
 use crate::settings::Settings;
-use crate::source::{is_absent, shares_volume};
-use crate::{damage, variables, watch};
-use lunfs_mover::plan::BACKED_UP;
+use crate::source::shares_volume;
+use crate::{create, damage, variables, watch};
 
 /// The disks of the arguments. Fails unless all can be listed.
 fn disks(options: &Archive) -> Result<Vec<Disk>> {
@@ -92,7 +90,7 @@ fn examine(options: &Archive, disk: &Disk) -> Result<(Option<&'static str>, u64)
 fn is_in_repository(file: &Path) -> Result<bool> {
     for dir in file.ancestors().skip(1) {
         let parts = ["config", "keys", "data", "snapshots"].map(|name| dir.join(name).metadata());
-        if parts.iter().any(|part| part.as_ref().is_err_and(is_absent)) {
+        if parts.iter().any(|part| part.as_ref().is_err_and(|why| is_absent(why.kind()))) {
             continue;
         }
         let found = parts.into_iter().try_for_each(|part| part.map(drop));

@@ -13,7 +13,7 @@ use lunfs_cli::backup::output::Named;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
 use lunfs_mover::plan::digest;
-use lunfs_pool::series::{Identity, Known};
+use lunfs_paths::series::{Identity, Known};
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::Id;

@@ -20,14 +20,14 @@ use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::is_reply;
+use lunfs_expected::{Expectations, Limit, Outcome};
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{BACKED_UP, digest, id_of};
 use lunfs_mover::reader::{self, Damage, Hold, Reader};
 use lunfs_mover::receive::latest;
 use lunfs_mover::scrub::Verified;
 use lunfs_mover::traits::{self, Scope};
-use lunfs_pool::expected::{self, Expectations, Limit, Outcome};
-use lunfs_pool::series;
+use lunfs_paths::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
 use lunfs_restic::index::Index;
@@ -70,7 +70,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     let mut lists = Expectations::read();
     // The backups matter more than their record.
     let expected = subjects.expect(&mut lists, Limit::given_or(options.monitor, Limit::Unchanged));
-    expected::warn(lists.begin(&keys, None));
+    lunfs_expected::warn(lists.begin(&keys, None));
     let mut made = Vec::new();
     let mover =
         job::Options { makes_way: Some(daemons.makes_way.clone()), ..options.rate.options() };
@@ -88,7 +88,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
             };
             for (subject, key) in subjects.all.iter().zip(&keys) {
                 let (one, outcome) = run.one(subject, &mut daemons)?;
-                expected::warn(lists.end(key, &outcome));
+                lunfs_expected::warn(lists.end(key, &outcome));
                 made.push(one);
                 made.last().filter(|_| !settings.options.json).inspect(|last| last.print());
             }
@@ -98,7 +98,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     };
     if let Err(error) = all() {
         let outcome = Err(format!("{error:#}"));
-        keys[made.len()..].iter().for_each(|key| expected::warn(lists.end(key, &outcome)));
+        keys[made.len()..].iter().for_each(|key| lunfs_expected::warn(lists.end(key, &outcome)));
         return Err(error);
     }
     settings.print(&Created { backups: made.iter().map(Made::to_row).collect() }, "");

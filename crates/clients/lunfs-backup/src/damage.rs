@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, Finding};
 use lunfs_client::control;
+use lunfs_client::failure::is_absent;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
@@ -17,7 +18,6 @@ use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::monitor;
-use crate::source;
 
 fn directories(repository: &Repository) -> Vec<PathBuf> {
     let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
@@ -36,7 +36,7 @@ struct Mark {
 
 fn marks_in(dir: &Path) -> Result<Vec<Mark>> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
-        Err(why) if source::is_absent(&why) => return Ok(Vec::new()),
+        Err(why) if is_absent(why.kind()) => return Ok(Vec::new()),
         entries => entries.with_context(|| format!("cannot list {}", dir.display()))?,
     };
     let mark = |entry: &fs::DirEntry| {

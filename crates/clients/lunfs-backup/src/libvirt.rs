@@ -7,9 +7,10 @@ use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
 use lunfs_client::failure::is_too_old;
+use lunfs_disks::list::ANCHORED;
 use lunfs_ha::definition::{Layer, Place, TpmState, Xml, child, exported_file};
 use lunfs_ha::virsh;
-use lunfs_pool::series;
+use lunfs_paths::series;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
@@ -17,7 +18,6 @@ use lunfs_terminal::out::errln;
 use crate::manifest::{DEFINITION, Definition, NVRAM, Stored, TPM};
 use crate::pause::{Pause, Pauses};
 use crate::source::{Source, Vm};
-use lunfs_pool::disks::list::ANCHORED;
 
 /// How often a small file is read until two readings agree.
 const READINGS_MAX: u32 = 100;

@@ -122,7 +122,7 @@ pub struct Stored {
 impl Stored {
     /// Only a disk that takes the place of the original may feed its replicas, and not a trial.
     pub fn lineage_for(&self, path: &str) -> Option<&str> {
-        self.lineage.as_deref().filter(|_| lunfs_pool::series::is_same(path, &self.path))
+        self.lineage.as_deref().filter(|_| lunfs_paths::series::is_same(path, &self.path))
     }
 }
 

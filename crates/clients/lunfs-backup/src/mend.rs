@@ -28,7 +28,7 @@ use crate::settings::Settings;
 
 /// Mends all that it can, and fails if damage is left.
 pub fn run(settings: &Settings, options: &Mend) -> Result<()> {
-    let (disk, _) = &lunfs_pool::series::find(&options.disk.disk)?;
+    let (disk, _) = &lunfs_paths::series::find(&options.disk.disk)?;
     let repository = settings.open()?;
     let name = options.disk.snapshot.as_deref();
     name.map(|name| disk.version(name)).transpose()?;
@@ -98,7 +98,7 @@ impl Mending<'_> {
         let all = contents.manifest()?.disks;
         let has_lineage = |stored: &&Stored| stored.lineage.is_some() && stored.lineage == lineage;
         let is_named =
-            |stored: &&Stored| lunfs_pool::series::is_same(&stored.path, &self.disk.shown());
+            |stored: &&Stored| lunfs_paths::series::is_same(&stored.path, &self.disk.shown());
         // A name may have been reused. Without --range, the checksums decide.
         let is_open = self.options.force || self.options.range.is_empty();
         let is_other_disk =

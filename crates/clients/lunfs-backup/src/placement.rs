@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lunfs_client::disk::Disk;
 use lunfs_ha::definition::{Layer, Place, TPM_STATES, TpmState, Xml, child};
-use lunfs_pool::{resolve, series};
+use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use lunfs_client::control;
 use lunfs_client::disk::Disk;
+use lunfs_disks::list::ANCHORED;
 use lunfs_ha::manager;
-use lunfs_pool::disks::list::ANCHORED;
-use lunfs_pool::series;
+use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 use lunfs_vm::proxmox::cluster::{self, GUESTS, STORAGES, Storage};
@@ -82,7 +81,7 @@ fn file_of(drive: &Drive<'_>, storages: &[Storage]) -> Option<PathBuf> {
 /// does a missing file, since the volume of a directory storage may not be mounted.
 fn is_ours(drive: &Drive<'_>, storages: &[Storage]) -> bool {
     let is_mounted =
-        |file: PathBuf| !file.exists() || !matches!(control::containing_mount(&file), Ok(None));
+        |file: PathBuf| !file.exists() || !matches!(resolve::as_written(&file), Ok(None));
     storages.iter().any(|storage| storage.is_lunfs && drive.storage() == Some(&storage.id))
         || file_of(drive, storages).is_some_and(is_mounted)
 }

@@ -15,8 +15,11 @@ use lunfs_api::backup::Code;
 use lunfs_api::transfer::History;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
-use lunfs_client::{background, control};
+use lunfs_client::background;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::if_found;
 use lunfs_mover::scrub;
+use lunfs_paths::resolve;
 use lunfs_pool::Unresolved;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -176,12 +179,16 @@ fn reason_to_keep(path: &str) -> Option<anyhow::Error> {
 
 /// Succeeds if a disk has no known damage, is gone, or is on no volume that this machine writes.
 fn examine(path: &Path) -> Result<()> {
-    let real = match lunfs_pool::series::real(path) {
+    let real = match lunfs_paths::series::real(path) {
         Err(why) if lunfs_pool::is_missing(&why) => return Ok(()),
         Err(why) if is_unreachable(&why) && lacks_only_mounts(path)? => return Ok(()),
         real => real?,
     };
-    let Some(disk) = source::on_volume(&real)? else { return Ok(()) };
+    let is_writable = resolve::on_volume(&real)?.is_some_and(|found| !found.mount.is_read_only());
+    if !is_writable || if_found(real.metadata())?.is_none() {
+        return Ok(());
+    }
+    let disk = Disk::find(&real)?;
     examine_snapshots(disk.history(), || disk.check_data(Operation::ReadSnapshot, None))
 }
 
@@ -205,7 +212,7 @@ fn lacks_only_mounts(path: &Path) -> Result<bool> {
     };
     let down = Vec::from_iter(members.iter().filter(|member| member.reached.is_err()));
     for member in &down {
-        if control::containing_mount(&member.point)?.is_some_and(|at| at.point == member.point) {
+        if resolve::is_mount_point(&member.point)? {
             return Ok(false);
         }
     }

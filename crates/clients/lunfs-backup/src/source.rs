@@ -1,17 +1,13 @@
 //! The disks of a backup, and their snapshot at one instant.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use lunfs_api::request::{self, SnapshotName};
-use lunfs_client::control;
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, volume_of};
 use lunfs_client::failure::is_no_disk;
-use lunfs_mover::supply::volume_of;
-use lunfs_pool::{resolve, series};
-use lunfs_sys::HostError;
+use lunfs_paths::{resolve, series};
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
@@ -48,27 +44,7 @@ pub fn absolute(path: &str) -> String {
     if let Some(Ok((_, name))) = path.is_symlink().then(|| series::find(&path)) {
         return name;
     }
-    let resolve =
-        |start: &Path| Some(start.canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
-    encode(path.ancestors().find_map(resolve).unwrap_or_default().components().as_path())
-}
-
-/// Whether an error says that no file has a path, or can have it.
-pub fn is_absent(error: &io::Error) -> bool {
-    use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
-    matches!(error.kind(), NotFound | NotADirectory | InvalidFilename)
-}
-
-/// The file at a path. `None`: there is none, or it is on no writable mount of a volume.
-pub fn on_volume(path: &Path) -> Result<Option<Disk>> {
-    let find = || -> Result<Option<Disk>> {
-        let mount = control::containing_mount(&path.canonicalize()?)?;
-        mount.filter(|mount| !mount.is_read_only()).map(|_| Disk::find(path)).transpose()
-    };
-    match find() {
-        Err(why) if why.root_cause().downcast_ref().is_some_and(is_absent) => Ok(None),
-        found => found.with_context(|| format!("cannot access {}", encode(path))),
-    }
+    encode(resolve::without_links(&path).unwrap_or(path))
 }
 
 /// The reply to a request about a disk. `None`: its daemon has answered that there is no such disk.
@@ -82,20 +58,8 @@ pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
 /// The identity of the volume on which a path is or would be.
 pub fn volume_at(path: &str) -> Result<Option<String>> {
     let path = PathBuf::from(decode(path));
-    let dir = path.ancestors().find(|ancestor| path.is_absolute() && ancestor.is_dir());
-    let Some(dir) = dir else { return Ok(None) };
-    if_mounted(control::file_to_change(dir))?.map(|(mount, _)| volume_of(&mount)).transpose()
-}
-
-/// The result of a lookup. `None`: it has found that its path leads to no volume.
-fn if_mounted<T>(lookup: lunfs_sys::Result<T>) -> Result<Option<T>> {
-    let is_answer = |why: &HostError| {
-        !why.is_timeout() && why.kind().is_none_or(|kind| is_absent(&kind.into()))
-    };
-    match lookup {
-        Err(why) if is_answer(&why) => Ok(None),
-        found => Ok(Some(found?)),
-    }
+    let found = if path.is_absolute() { resolve::on_volume(&path)? } else { None };
+    found.map(|found| found.volume()).transpose()
 }
 
 impl Source {
@@ -168,34 +132,12 @@ pub fn shares_volume(location: &str, disks: &[Disk]) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::io;
 
     use lunfs_api::{ErrorKind, Failure};
+    use lunfs_sys::HostError;
 
     use super::*;
-
-    /// After a time-out, `archive` accepted a repository on the disk's own volume, and the backup
-    /// of a moved disk joined another series, so that a restore gave the one before.
-    #[test]
-    fn a_failed_lookup_does_not_mean_that_a_path_is_on_no_volume() {
-        let is_answer = |why| if_mounted::<()>(Err(why)).is_ok();
-        assert!(is_answer(HostError::new("it is not on a mounted lunfs volume")));
-        assert!(is_answer(HostError::io("it was removed", io::ErrorKind::NotFound)));
-        assert!(!is_answer(HostError::timeout("its mount has not responded")));
-        assert!(!is_answer(HostError::io("it is unreadable", rustix::io::Errno::IO)));
-    }
-
-    #[test]
-    fn a_path_that_cannot_be_resolved_is_not_taken_for_absent() {
-        let dir = std::env::temp_dir().join(format!("lunfs-backup-paths-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        fs::write(dir.join("plain"), "").unwrap();
-        std::os::unix::fs::symlink("loop", dir.join("loop")).unwrap();
-        let find = |name| on_volume(&dir.join(name)).map(|disk| disk.is_some()).ok();
-        let found = ["plain", "gone", "gone/disk", "plain/disk", "loop"].map(find);
-        fs::remove_dir_all(&dir).unwrap();
-        assert_eq!(found, [Some(false), Some(false), Some(false), Some(false), None]);
-    }
 
     #[test]
     fn only_a_daemon_can_say_that_there_is_no_disk() {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use lunfs_client::disk::Disk;
-use lunfs_pool::series::Identity;
+use lunfs_paths::series::Identity;
 
 use crate::manifest::Contents;
 

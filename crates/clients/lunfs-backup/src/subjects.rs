@@ -7,12 +7,12 @@ use anyhow::{Result, anyhow};
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::Selection;
-use lunfs_client::{control, location};
+use lunfs_client::location;
+use lunfs_disks::list;
+use lunfs_expected::{Expectations, Limit};
 use lunfs_ha::virsh;
-use lunfs_pool::disks::list;
-use lunfs_pool::expected::{Expectations, Limit};
-use lunfs_pool::resolve::{self, Directory, Target};
-use lunfs_pool::series;
+use lunfs_paths::resolve::{self, Directory, Target};
+use lunfs_paths::series;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
@@ -83,7 +83,7 @@ impl Subject {
         match self.source() {
             Ok(source) => Some(source.disks[0].mount.clone()),
             Err(_) if self.name.starts_with('/') => {
-                control::containing_mount(decode(&self.name).as_ref()).ok()?
+                Some(resolve::as_written(decode(&self.name).as_ref()).ok()??.mount)
             }
             Err(_) => None,
         }

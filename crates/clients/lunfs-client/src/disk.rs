@@ -24,7 +24,7 @@ use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::failure::{failure_of, is_no_disk, is_too_old, refused, refused_by};
+use crate::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, refused_by};
 use crate::{control, location};
 
 /// The longest attribute, and list of attributes.
@@ -44,6 +44,11 @@ pub struct Disk {
 /// Sends a request.
 pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
     control::call(mount, request).map_err(|error| explain(mount, error))
+}
+
+/// The identity of the volume of a mount.
+pub fn volume_of(mount: &Mount) -> Result<String> {
+    Ok(call(mount, request::Lease { holds: None })?.volume)
 }
 
 /// Adds advice if the daemon does not know a request.
@@ -115,10 +120,9 @@ fn file_names(dir: &Path) -> io::Result<Vec<OsString>> {
 
 /// Whether [`Disk::named`] has failed to examine a path, rather than found it missing or unfit.
 fn is_failed_lookup(error: &anyhow::Error) -> bool {
-    use io::ErrorKind::{NotADirectory, NotFound};
-    error.downcast_ref::<HostError>().is_some_and(|error| {
-        error.is_timeout() || !matches!(error.kind(), None | Some(NotFound | NotADirectory))
-    })
+    error
+        .downcast_ref::<HostError>()
+        .is_some_and(|error| error.is_timeout() || !error.kind().is_none_or(is_absent))
 }
 
 impl Disk {

@@ -61,6 +61,20 @@ pub fn failure_of(error: &anyhow::Error) -> Failure {
     }
 }
 
+/// Whether an access that has failed so proves that no file has its path.
+pub fn is_absent(kind: io::ErrorKind) -> bool {
+    use io::ErrorKind::{InvalidFilename, NotADirectory, NotFound};
+    matches!(kind, NotFound | NotADirectory | InvalidFilename)
+}
+
+/// The result of an access to a path, or `None` if no file has that path.
+pub fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_absent(error.kind()) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// The kind of the first I/O error among the causes.
 pub fn io_kind_of(error: &anyhow::Error) -> Option<io::ErrorKind> {
     error.chain().find_map(|cause| {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use lunfs_client::control;
 use lunfs_client::location::{self, shown};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 
 /// The mount points of this machine that can take locks.
 pub fn writable() -> Result<Vec<PathBuf>> {

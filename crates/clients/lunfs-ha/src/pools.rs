@@ -1,12 +1,13 @@
 //! What libvirt and HA have on the members of a pool, and what of it cannot move.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_pool::moves::Tenants;
-use lunfs_pool::moves::remains::Obstacle;
+use lunfs_client::failure::if_found;
+use lunfs_drain::Tenants;
+use lunfs_drain::remains::Obstacle;
+use lunfs_paths::resolve;
 use lunfs_pool::{Member, Pool};
 use lunfs_sys::text::encode;
 use roxmltree::Node;
@@ -45,16 +46,12 @@ pub(crate) fn other_file(node: Node<'_, '_>) -> Option<String> {
 /// A path without its links, unless it names no file. One that cannot be looked up is resolved as
 /// far as possible.
 fn real_path(path: &Path) -> Option<PathBuf> {
-    match path.canonicalize() {
-        Ok(real) => Some(real),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            None
-        }
-        Err(_) => path
-            .ancestors()
-            .skip(1)
-            .find_map(|dir| Some(dir.canonicalize().ok()?.join(path.strip_prefix(dir).ok()?))),
+    if let Ok(None) = if_found(path.metadata()) {
+        return None;
     }
+    path.ancestors().find_map(|start| {
+        Some(resolve::without_links(start).ok()?.join(path.strip_prefix(start).ok()?))
+    })
 }
 
 /// The files that this machine's domains open without libvirt's hook: each by its real path

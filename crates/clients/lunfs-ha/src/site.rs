@@ -12,6 +12,7 @@ use lunfs_api::{Call, ErrorKind, request};
 use lunfs_client::control;
 use lunfs_client::location::mounted_at;
 use lunfs_client::records::Records;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::lock::Presence;
 use lunfs_rules::{Instant, Stored};
@@ -54,8 +55,8 @@ pub(crate) enum Answer {
 
 /// Asks the daemon of a mount point for its lease, which that has in memory.
 pub(crate) fn ask(point: &Path, holds: Option<Vec<Hold>>, timeout: Duration) -> Answer {
-    let mount = match control::containing_mount(point) {
-        Ok(Some(mount)) if mount.point == point => mount,
+    let mount = match resolve::as_written(point) {
+        Ok(Some(Resolved { mount, .. })) if mount.point == point => mount,
         Ok(_) => return Answer::Unmounted,
         Err(_) => return Answer::Silent,
     };

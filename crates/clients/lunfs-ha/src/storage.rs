@@ -1,13 +1,12 @@
 //! The volumes, files and devices that a workload needs, and whether this machine has them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lunfs_client::control;
 use lunfs_client::location::mounted_at;
+use lunfs_paths::resolve;
 use lunfs_pool::record::Record;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
@@ -81,17 +80,11 @@ pub(crate) fn unnamed_backing_files(xml: &Xml<'_>) -> Vec<String> {
 
 /// The mount point of the volume that has a file.
 fn point_of(file: &str) -> Result<Option<PathBuf>> {
-    use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
-    if let Some(mount) = control::containing_mount(file.as_ref())? {
-        return Ok(Some(mount.point));
-    }
-    match Path::new(file).canonicalize() {
-        // An NFS server may deny root, which a volume never does.
-        Err(error) if matches!(error.kind(), NotFound | NotADirectory | PermissionDenied) => {
-            Ok(None)
-        }
-        real => Ok(control::containing_mount(&real?)?.map(|mount| mount.point)),
-    }
+    let found = match resolve::as_written(file.as_ref())? {
+        None => resolve::on_volume(file.as_ref())?,
+        found => found,
+    };
+    Ok(found.map(|found| found.mount.point))
 }
 
 /// The mount points of the volumes that serve this machine's exports, by the files that they name.

@@ -12,7 +12,7 @@ use lunfs_image::blob::Blob;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::text::{encode, hex};
 use lunfs_terminal::progress::Progress;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -61,7 +61,7 @@ pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     // Only an early refusal: `publish` replaces no file.
     ensure!(to.symlink_metadata().is_err(), refused(ErrorKind::Exists, why));
     // A full volume would stall its guests.
-    if let Some(on_volume) = resolve::on_volume(to)? {
+    if let Some(on_volume) = resolve::writable_name(to)? {
         Room::of(&on_volume)?.ensure(file.stored())?;
     }
     let copy = File::options().write(true).create_new(true).mode(0o600).open(&partial);

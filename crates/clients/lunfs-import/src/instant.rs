@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{reply, request};
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, volume_of};
 use lunfs_client::{control, location};
 use lunfs_image::detect::driver_of;
 use lunfs_image::given::Purpose;
@@ -13,7 +13,7 @@ use lunfs_image::neighbours::sign_of_writer;
 use lunfs_image::sources::Location;
 use lunfs_mover::instant::{self, SourceClone, identity_of};
 use lunfs_mover::nbd;
-use lunfs_mover::supply::{self, Daemon, volume_of};
+use lunfs_mover::supply::{self, Daemon};
 use lunfs_sys::text::{decode, encode};
 
 use crate::chains;

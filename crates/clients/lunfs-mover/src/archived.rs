@@ -15,11 +15,10 @@ use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_api::source::{Description, Properties, SourceState};
 use lunfs_api::transfer::{Role, TargetChange, Version};
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, volume_of};
 use lunfs_format::xattr::{LINEAGE_XATTR, ROLE_XATTR};
 
 use crate::instant;
-use crate::supply::volume_of;
 use crate::target::Target;
 
 /// Stands for the volume of a source that the next disk is to take over.

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
 use lunfs_client::control;
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, volume_of};
 use lunfs_format::xattr::{LINEAGE_XATTR, NEEDED_BY_XATTR};
 use lunfs_sys::text::{decode, hex};
 use lunfs_sys::{HostError, random_bytes};
@@ -22,12 +22,12 @@ use rustix::fs::OFlags;
 use crate::import::data_from;
 use crate::job::Options;
 use crate::plan::digest;
-use crate::reader::Reader;
+use crate::reader::{self, Reader};
 use crate::room::{Room, space_of};
-use crate::scrub::Verified;
-use crate::supply::{Image, volume_of};
+use crate::scrub::{self, Verified};
+use crate::supply::Image;
 use crate::traits::{self, Scope};
-use crate::{overlay, pipeline, reader, scrub};
+use crate::{overlay, pipeline};
 
 const DIRECTORY: &str = ".lunfs/sources";
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use lunfs_api::ErrorKind;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{is_absent, refused};
 use lunfs_sys::text::encode;
 
 /// The start of an image that has those names.
@@ -81,12 +81,9 @@ pub fn header_of(file: &File) -> Result<Vec<u8>> {
 
 /// The device and inode number that a path leads to. An image may name anything, such as a URL.
 pub fn identity(path: &Path) -> Result<Option<(u64, u64)>> {
-    use io::ErrorKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound};
     match path.metadata() {
         Ok(found) => Ok(Some((found.dev(), found.ino()))),
-        Err(e) if matches!(e.kind(), NotFound | NotADirectory | InvalidFilename | InvalidInput) => {
-            Ok(None)
-        }
+        Err(e) if is_absent(e.kind()) || e.kind() == io::ErrorKind::InvalidInput => Ok(None),
         Err(e) => Err(e.into()),
     }
 }

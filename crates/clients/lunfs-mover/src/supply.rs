@@ -7,11 +7,9 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context as _, Result, ensure};
-use lunfs_api::request;
+use anyhow::{Result, ensure};
 use lunfs_api::source::{Answer, Ask, Description};
 use lunfs_client::control;
-use lunfs_client::disk::call;
 use lunfs_format::is_blank;
 use lunfs_rules::limits::PIECE;
 use lunfs_sys::locked;
@@ -115,9 +113,4 @@ fn piece(image: &dyn Image, at: u64, buffer: &mut Vec<u8>) -> Result<Answer> {
     let len = if zeroes_end < end { end - at } else { 0 };
     // After the read, so that no change goes unnoticed.
     Ok(Answer { identity: image.identity()?, size, zeroes_end, len, ..Answer::default() })
-}
-
-/// The identity of the volume at a mount point.
-pub fn volume_of(mount: &lunfs_sys::Mount) -> Result<String> {
-    call(mount, request::Info)?.properties.volume.context("only root may use sources")
 }

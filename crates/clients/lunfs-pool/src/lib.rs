@@ -16,12 +16,7 @@
 //! | [`tree`] | walks and creates directories |
 //! | [`placement`] | the member for a new file |
 //! | [`membership`] | creates pools, and adds and removes members |
-//! | [`resolve`] | the file, directory or volumes that an argument means |
-//! | [`backing`] | the images that need a disk |
-//! | [`series`] | the name that backups know a disk by |
-//! | [`expected`] | the backups, replicas and scrubs that are expected, on whichever volume |
-//! | [`moves`] | moves files between members: drains, balances, and moves by hand |
-//! | [`disks`] | lists, resizes and deletes disks, with the checks that span members |
+//! | [`plain`] | moves a plain file or a link to another member, under its name |
 //!
 //! Invariant: a lookup asks a daemon before it accesses that daemon's mount, and gives up on both
 //! after a time. So a member that hangs delays the files of the others, but does not block them.
@@ -29,18 +24,13 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod backing;
-pub mod disks;
-pub mod expected;
 mod lookup;
 pub mod membership;
 mod memory;
-pub mod moves;
 pub mod placement;
+pub mod plain;
 mod pool;
 pub mod record;
-pub mod resolve;
-pub mod series;
 mod survey;
 pub mod tree;
 pub mod verdict;
@@ -49,4 +39,4 @@ pub mod watched;
 pub use self::lookup::{Located, Named, Unfinished, locate, named, of};
 pub use self::memory::{Backlog, check_memory, note_backlog, remembered, was_split};
 pub use self::pool::{Member, Pool, Unresolved, is_missing, spelled};
-pub use self::survey::all;
+pub use self::survey::{all, may_be_in_pool, writable_volumes};

@@ -8,6 +8,7 @@ use anyhow::{Result, bail, ensure};
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::control;
+use lunfs_client::failure::if_found;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::is_trusted;
@@ -218,7 +219,7 @@ fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
 fn is_taken(path: &Path, named: &Named) -> Result<bool> {
     let Some(mount) = control::containing_mount(path)? else {
         let why = |error| Unresolved::Unreachable(format!("{} {}", encode(path), failed(error)));
-        return Ok(tree::if_found(path.symlink_metadata()).map_err(why)?.is_some());
+        return Ok(if_found(path.symlink_metadata()).map_err(why)?.is_some());
     };
     let name = mount.root.join(path.strip_prefix(&mount.point)?);
     match exact_state(&mount, name.strip_prefix("/")?) {
@@ -352,7 +353,7 @@ fn inspect(mount: &Mount, name: &Path) -> Result<NameState> {
     let (root, mut at) = (tree::root_of(mount)?, PathBuf::new());
     for part in name.components().filter(|part| *part != Component::CurDir) {
         at.push(part);
-        let Some(found) = tree::if_found(root.join(&at).symlink_metadata())? else {
+        let Some(found) = if_found(root.join(&at).symlink_metadata())? else {
             return Ok(NameState::Absent);
         };
         if found.is_symlink() {

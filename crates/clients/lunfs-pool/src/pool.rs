@@ -107,7 +107,7 @@ impl Pool {
     }
 
     /// The members that have a directory. Fails unless all can tell.
-    pub(crate) fn members_with(&self, dir: &Path) -> Result<Vec<&Member>> {
+    pub fn members_with(&self, dir: &Path) -> Result<Vec<&Member>> {
         self.ensure_complete()?;
         let mut found = Vec::new();
         for member in &self.members {

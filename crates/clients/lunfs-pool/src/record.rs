@@ -12,7 +12,7 @@ use lunfs_rules::Stored;
 use serde::{Deserialize, Serialize};
 
 /// The name of the record's file.
-pub(super) const FILE: &str = "members";
+pub const FILE: &str = "members";
 
 /// A pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

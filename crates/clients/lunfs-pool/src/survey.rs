@@ -113,7 +113,7 @@ pub(super) fn is_outside_pools(file: &Path) -> bool {
 }
 
 /// Whether a pool may have a path, by this machine's memory and the volume that contains it.
-pub(super) fn may_be_in_pool(path: &Path) -> bool {
+pub fn may_be_in_pool(path: &Path) -> bool {
     let has_label = |mount: Mount| {
         let path = format!("{}/{FILE}", tree::OWN);
         let reply = ask(&mount, request::History { path }, LEASE_TIMEOUT);
@@ -125,7 +125,7 @@ pub(super) fn may_be_in_pool(path: &Path) -> bool {
 
 /// Each volume that this machine has mounted whole and writable, and whose daemon answers. It need
 /// not be in a pool.
-pub(super) fn writable_volumes() -> Result<Vec<Member>> {
+pub fn writable_volumes() -> Result<Vec<Member>> {
     let Survey(answers) = Survey::take()?;
     let member = |(mount, answer): (Mount, Result<Volume, String>)| {
         let volume = answer.ok().filter(|_| !mount.is_read_only())?.identity;

@@ -4,18 +4,18 @@
 //! open, and no link is followed.
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::request;
 use lunfs_client::control;
+use lunfs_client::failure::if_found;
 use lunfs_sys::text::{encode, hex};
 use lunfs_sys::trusted_path::PathHandle;
 use lunfs_sys::{Mount, random_bytes};
-use rustix::fs as sys;
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::fs::{self as sys, CWD, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::{Member, Pool};
@@ -24,7 +24,8 @@ use crate::{Member, Pool};
 pub const OWN: &str = ".lunfs/pool";
 /// The directories that each volume has for itself.
 const PRIVATE: [&str; 2] = [".lunfs", "lost+found"];
-pub(super) const NAME_MAX: usize = 255;
+/// The most bytes of a file's name.
+pub const NAME_MAX: usize = 255;
 const ENTRIES_MAX: usize = 1_000_000;
 const XATTR_MAX: usize = 64 << 10;
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -53,25 +54,18 @@ pub fn beside(file: &Path, target: &Path) -> Option<PathBuf> {
     Some(path)
 }
 
-/// The result of an access to a path, or `None` if no file has that path.
-pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 /// The metadata of the file that a path leads to, if there is one. Links are followed.
-pub(super) fn stat(path: &Path) -> Result<Option<Metadata>> {
+pub fn stat(path: &Path) -> Result<Option<Metadata>> {
     if_found(path.metadata()).with_context(|| format!("cannot access {}", encode(path)))
 }
 
 /// Whether a path leads to a directory. Links are followed.
-pub(super) fn is_directory(path: &Path) -> Result<bool> {
+pub fn is_directory(path: &Path) -> Result<bool> {
     Ok(stat(path)?.is_some_and(|found| found.is_dir()))
 }
 
-pub(super) fn root_of(mount: &Mount) -> Result<PathHandle> {
+/// Opens the root of a mount, unless that was just unmounted.
+pub fn root_of(mount: &Mount) -> Result<PathHandle> {
     let root = File::open(&mount.point)?;
     // Between two mounts, the path leads to this machine's own disk.
     let device = sys::makedev(mount.device.0, mount.device.1);

@@ -10,7 +10,7 @@ use lunfs_api::request::{self, Occasion};
 use lunfs_client::location;
 use lunfs_ha::attach::attachment::Content;
 use lunfs_ha::attach::{self, AttachRequest, Attached};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, errln, outln};
 
 use super::loop_holder;
@@ -98,7 +98,7 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         AttachRequest { path: &options.path, content, occasion, exports: !options.no_export };
     let Attached { path, warning, is_announced } = attach::attach(&request)?;
     let device = (options.has_loop && warning.is_none()).then(|| {
-        let (mount, _) = resolve::trusted_file(&resolve::real(&options.path)?)?;
+        let mount = resolve::trusted_file(&resolve::real(&options.path)?)?.mount;
         let daemon = location::call(&mount, request::Info)?.mount.pid;
         loop_holder::start(&path, options.read_only, daemon)
     });

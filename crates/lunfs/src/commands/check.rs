@@ -20,7 +20,7 @@ use lunfs_format::{BLOCK, BlockNo, SlotNo};
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Presence, identity};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::progress::Progress;
 use lunfs_terminal::size::Size;

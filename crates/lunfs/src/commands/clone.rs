@@ -9,7 +9,7 @@ use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::ensure_guarded;
 use lunfs_client::location;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
@@ -32,8 +32,9 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     let DiskAt { disk, snapshot } = &options.source;
     // Restrict symlinks in the source too: the owner of the clone's directory could read it.
-    let (from, source) = resolve::trusted_file(disk)?;
-    let (mount, path) = resolve::name_on_mount(&resolve::place_on(&options.path, &from)?)?;
+    let Resolved { mount: from, inside: source } = resolve::trusted_file(disk)?;
+    let Resolved { mount, inside: path } =
+        resolve::name_on_mount(&resolve::place_on(&options.path, &from)?)?;
     if from.device != mount.device {
         bail!(
             "{} and {} are on different mounts; nothing was done: create the clone on the mount of \

@@ -9,7 +9,7 @@ use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
 use lunfs_client::location;
 use lunfs_format::BLOCK;
-use lunfs_pool::resolve::{self, Mounts};
+use lunfs_paths::resolve::{self, Mounts};
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
 

@@ -8,7 +8,7 @@ use lunfs_api::reply::ChangedRun;
 use lunfs_api::{record, request};
 use lunfs_cli::name::{DiskAt, SnapshotAt};
 use lunfs_client::location;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::outln;
 
 use crate::runs::{Origin, RunList};
@@ -43,8 +43,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let SnapshotAt(old, since) = &options.since;
     let same = DiskAt { disk: old.clone(), snapshot: None };
     let DiskAt { disk, snapshot } = options.disk.as_ref().unwrap_or(&same);
-    let (from, since_path) = resolve::file(old)?;
-    let (mount, path) = resolve::file(disk)?;
+    let Resolved { mount: from, inside: since_path } = resolve::file(old)?;
+    let Resolved { mount, inside: path } = resolve::file(disk)?;
     if from.device != mount.device {
         bail!("{} and {} are on different mounts", old.display(), disk.display());
     }

@@ -19,15 +19,14 @@ use clap::{Args, Subcommand};
 use lunfs_api::reply::ListedDisk;
 use lunfs_api::{record, request};
 use lunfs_client::location::{self, shown};
-use lunfs_pool::disks::resize::{self, Sizes, checked_size};
-use lunfs_pool::resolve;
+use lunfs_disks::resize::{self, Sizes, checked_size};
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::{Change, Size};
 
-use crate::commands::export::ImageFormat;
-
 pub use self::delete::{Delete, delete};
 pub use self::list::{List, list};
+use crate::commands::export::ImageFormat;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -203,7 +202,7 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
         "the serial must not be empty; nothing was done"
     );
     let is_change = change.is_some();
-    let (mount, path) =
+    let Resolved { mount, inside: path } =
         if is_change { resolve::file_to_change(disk)? } else { resolve::file(disk)? };
     let mut reply = location::call(&mount, request::Serial { path, change })?;
     if *json {
@@ -222,7 +221,7 @@ fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
 fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     // The directory entry gets a new inode, so a symlink is not followed.
     let real = &resolve::entry(file)?;
-    let (mount, path) = resolve::name_on_mount(real)?;
+    let Resolved { mount, inside: path } = resolve::name_on_mount(real)?;
     let shown = shown(file);
     let metadata = std::fs::symlink_metadata(real);
     let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;

@@ -9,9 +9,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::watchlist::{Routine, Subject};
 use lunfs_client::location;
+use lunfs_expected::{Expectations, Limit};
 use lunfs_health::{ExpectedRow, Level};
-use lunfs_pool::expected::{self, Expectations, Limit};
-use lunfs_pool::{resolve, series};
+use lunfs_paths::{resolve, series};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -160,7 +160,7 @@ impl Work {
             Kind::Backup => Routine::Backup,
             Kind::Replication => Routine::Replication,
             Kind::Replica => Routine::Replica,
-            Kind::Scrub => return expected::scrub(),
+            Kind::Scrub => return lunfs_expected::scrub(),
         };
         let name = match series::find(&self.name) {
             Ok((disk, _)) if kind == Routine::Replica => disk.shown(),
@@ -202,7 +202,7 @@ fn add(work: &Work, within: Duration, volume: Option<&Path>) -> Result<Vec<Expec
         (None, true) => match series::find(&work.name) {
             Ok((disk, _)) if subject.kind != Routine::Replica => disk.mount,
             // It may not exist yet. Any other error comes again.
-            _ => resolve::name_on_mount(&resolve::replica(&work.name)?)?.0,
+            _ => resolve::name_on_mount(&resolve::replica(&work.name)?)?.mount,
         },
         (None, false) => bail!("a domain needs --volume, with the mount point of its disks"),
     };

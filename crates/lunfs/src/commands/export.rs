@@ -17,7 +17,7 @@ use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_cli::name::DiskAt;
 use lunfs_client::{control, location};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::run::export_names::create_directories;
 use lunfs_sys::text::encode;
 use lunfs_sys::timeout::with_timeout;
@@ -196,7 +196,7 @@ impl Single {
         };
         let export = self.common();
         let DiskAt { disk, snapshot } = &export.path;
-        let (mount, path) = resolve::trusted_file(disk)?;
+        let Resolved { mount, inside: path } = resolve::trusted_file(disk)?;
         if let Single::File { at: None, .. } = self {
             create_directories_of(&self.address())?;
         }

@@ -9,7 +9,7 @@ use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
 use lunfs_client::{control, location};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, outln};
 

@@ -15,7 +15,7 @@ use lunfs_client::location::{self, shown};
 use lunfs_client::volume;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, outln};

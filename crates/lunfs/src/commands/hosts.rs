@@ -12,7 +12,7 @@ use lunfs_client::location::{self, Location};
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, or_dash, outln};
 
 use crate::source::reader::{Reader, Slot};

@@ -20,7 +20,7 @@ use lunfs_import::vm::inventory::{Inventory, is_same};
 use lunfs_import::vm::order::{Ids, Mode, Order};
 use lunfs_import::vm::{VmImport, convert, ids};
 use lunfs_mover::job::Pace;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;

@@ -15,7 +15,7 @@ use lunfs_client::location::{self, Location};
 use lunfs_format::BLOCK;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, outln};

@@ -8,7 +8,7 @@ use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
 use lunfs_client::location;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_rules::ha::lock::{Mode, Presence};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;

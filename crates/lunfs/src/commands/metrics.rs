@@ -17,7 +17,7 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::locked;
 use lunfs_terminal::out::{self, outln};
 

@@ -12,10 +12,11 @@ use lunfs_api::{ErrorKind, record};
 use lunfs_client::control;
 use lunfs_client::failure::refused;
 use lunfs_client::location::shown;
+use lunfs_drain::remains;
 use lunfs_ha::pools::TENANTS;
+use lunfs_paths::resolve;
+use lunfs_pool::Named;
 use lunfs_pool::membership::{self, Removal};
-use lunfs_pool::moves::remains;
-use lunfs_pool::{Named, resolve};
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::Size;
 
@@ -145,8 +146,8 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
             let record = membership::remove(&points, removal, |pool, member| {
                 remains::prepare_removal(pool, member, &TENANTS)
             })?;
-            let passed = lunfs_pool::expected::pass_on(&points, &record);
-            lunfs_pool::expected::warn(
+            let passed = lunfs_expected::pass_on(&points, &record);
+            lunfs_expected::warn(
                 passed.context("the pool may not expect all its backups until their next run"),
             );
             list::changed(&record, *json)

@@ -12,7 +12,7 @@ use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
 use lunfs_mover::receive;
-use lunfs_pool::{expected, resolve};
+use lunfs_paths::resolve;
 use lunfs_terminal::out::outln;
 use lunfs_terminal::time;
 use rustix::fs::{FileType, fstat};
@@ -72,6 +72,8 @@ pub fn run(
     let order =
         receive::ReceiveRequest { to: &disk, promotes: *promote, has_new_source: *new_source };
     let receive = || receive::receive(&order, io::stdin().lock(), &options);
-    report(disk.shown(), "is received", *json, || expected::receiving(&disk, *monitor, receive))?;
+    report(disk.shown(), "is received", *json, || {
+        lunfs_expected::receiving(&disk, *monitor, receive)
+    })?;
     Ok(ExitCode::SUCCESS)
 }

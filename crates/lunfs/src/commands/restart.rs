@@ -16,7 +16,7 @@ use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
 use lunfs_host::daemon::seal;
-use lunfs_pool::resolve::{self, Mounts};
+use lunfs_paths::resolve::{self, Mounts, Resolved};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::{self, errln, outln};
@@ -216,7 +216,7 @@ fn wait_for_successor(
 }
 
 fn continue_fill(disk: &str) -> Result<()> {
-    let (mount, path) = resolve::file_to_change(Path::new(&decode(disk)))?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(Path::new(&decode(disk)))?;
     location::call(&mount, request::StartFill { path, source: None, lifts_rate: false }).map(drop)
 }
 

@@ -15,7 +15,7 @@ use lunfs_cli::waiting::Waiting;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{SendRequest, send};
 use lunfs_mover::{job, new_file};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 

@@ -13,9 +13,9 @@ use lunfs_api::request::{self, SnapshotName};
 use lunfs_cli::name::SnapshotAt;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location;
+use lunfs_disks::{delete, list};
 use lunfs_mover::prune::by_age;
-use lunfs_pool::disks::{delete, list};
-use lunfs_pool::resolve::{self, Directory, Target};
+use lunfs_paths::resolve::{self, Directory, Resolved, Target};
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
@@ -170,7 +170,7 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
     let mut first: Option<(Mount, &Path)> = None;
     let mut all = Vec::new();
     for SnapshotAt(disk, name) in snapshots {
-        let (found, path) = resolve::file_to_change(disk)?;
+        let Resolved { mount: found, inside: path } = resolve::file_to_change(disk)?;
         let (mount, first_disk) = first.get_or_insert((found.clone(), disk));
         if mount.device != found.device {
             bail!(
@@ -187,7 +187,7 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
 }
 
 fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {
         reply.path = location::absolute(disk);

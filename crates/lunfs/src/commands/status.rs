@@ -21,7 +21,7 @@ use lunfs_api::watchlist::Routine;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
 use lunfs_health::{Diagnosis, ExpectedRow, Facts, LunPath, Problem, ProblemRow, Report, ago};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_pool::watched::Watched;
 use lunfs_sys::now_ms;
 use lunfs_terminal::out::{self, or_dash, outln};

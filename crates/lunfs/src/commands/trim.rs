@@ -9,7 +9,7 @@ use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::job;
 use lunfs_client::location::{self, shown};
-use lunfs_pool::resolve::{self, Mounts};
+use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, outln};
 

@@ -17,7 +17,7 @@ use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor::{self, Failure, Target};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_pool::watched::{self, Watched};
 use lunfs_sys::random_bytes;
 use lunfs_sys::text::{encode, hex, printable};

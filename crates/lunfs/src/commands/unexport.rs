@@ -11,7 +11,7 @@ use lunfs_cli::name::DiskAt;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::{control, location};
 use lunfs_host::export::abort_file_export;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::text::encode;
 use lunfs_sys::{Mount, file_exports};
 use lunfs_terminal::out::{self, outln};
@@ -103,12 +103,12 @@ fn of_file(target: &Path) -> Result<Option<(Mount, String)>> {
     }
     let of_snapshot = || {
         let DiskAt { disk, snapshot } = target.to_str()?.parse().ok()?;
-        let (mount, path) = resolve::file(&disk).ok()?;
+        let Resolved { mount, inside: path } = resolve::file(&disk).ok()?;
         Some((mount, snapshot.map_or(path.clone(), |name| format!("{path}@{name}"))))
     };
     let found = match resolve::file(target) {
         Err(e) if e.is::<CouldNotRun>() => None,
-        found => found.ok().or_else(of_snapshot),
+        found => found.ok().map(|found| (found.mount, found.inside)).or_else(of_snapshot),
     };
     match (found, control::containing_mount(target)?) {
         (None, Some(mount)) => {

@@ -13,7 +13,7 @@ use lunfs_api::{record, request};
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::encode;

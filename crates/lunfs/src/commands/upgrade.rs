@@ -10,7 +10,7 @@ use lunfs_api::request;
 use lunfs_client::location::shown;
 use lunfs_client::volume;
 use lunfs_core::upgrade_unmounted;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, outln};
 
 use crate::source::unmounted;

@@ -22,11 +22,11 @@ use lunfs_api::watchlist::Routine;
 use lunfs_cli::backup::output::{Replicated, ReplicatedSubject};
 use lunfs_cli::backup::{Destination, Replicate};
 use lunfs_client::disk::Disk;
+use lunfs_expected::{Expectations, Limit, REPLICA_AGE_MAX};
 use lunfs_format::xattr::ORIGINAL_XATTR;
 use lunfs_mover::plan::{REPLICATED, State, digest, id_of};
 use lunfs_mover::send::{SendRequest, send};
 use lunfs_mover::{job, traits};
-use lunfs_pool::expected::{self, Expectations, Limit, REPLICA_AGE_MAX};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::now_ms;
 use lunfs_terminal::out::{self, errln, outln};
@@ -48,7 +48,7 @@ pub fn run(options: &Replicate, json: bool) -> Result<()> {
         "--new-source is for one VM or disk at a time; nothing was done"
     );
     let mut lists = Expectations::read();
-    expected::warn(
+    lunfs_expected::warn(
         subjects
             .expect(&mut lists, Limit::given_or(options.monitor, Limit::Default(REPLICA_AGE_MAX))),
     );
@@ -60,7 +60,7 @@ pub fn run(options: &Replicate, json: bool) -> Result<()> {
             options.older_than.map_or(u64::MAX, |age| now_ms().saturating_sub(time::ms(age)));
         let begun = lists.begin(std::slice::from_ref(&key), Some(since));
         let other = lists.left_out(&key).filter(|_| begun.is_ok());
-        expected::warn(begun);
+        lunfs_expected::warn(begun);
         let mut row =
             ReplicatedSubject { name: subject.name.clone(), ..ReplicatedSubject::default() };
         match other {
@@ -75,7 +75,7 @@ pub fn run(options: &Replicate, json: bool) -> Result<()> {
             }
             None => {
                 let outcome = run.one(subject, &mut row).map_err(|why| format!("{why:#}"));
-                expected::warn(lists.end(&key, &outcome));
+                lunfs_expected::warn(lists.end(&key, &outcome));
                 row.error = outcome.err();
             }
         }

@@ -10,8 +10,8 @@ use lunfs_client::disk::Disk;
 use lunfs_format::xattr::{ORIGINAL_XATTR, TOGETHER_XATTR};
 use lunfs_mover::plan::REPLICATED;
 use lunfs_mover::receive::{self, ReceiveRequest};
-use lunfs_pool::resolve::{self, Target};
-use lunfs_pool::{expected, series};
+use lunfs_paths::resolve::{self, Target};
+use lunfs_paths::series;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln};
 
@@ -39,7 +39,8 @@ pub fn run() -> Result<()> {
             let to = replicas.first().context("the request names no replica")?;
             let order = ReceiveRequest { to, promotes: false, has_new_source };
             let work = || receive::receive(&order, input, &Rate::default().options());
-            let summary = expected::receiving(to, age_max_ms.map(Duration::from_millis), work)?;
+            let summary =
+                lunfs_expected::receiving(to, age_max_ms.map(Duration::from_millis), work)?;
             summary.warning.inspect(|warning| errln!("{warning}"));
         }
         Action::Conclude { snapshot, kept, vm } => {

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_mover::overlay;
-use lunfs_pool::moves::finish;
+use lunfs_paths::finish;
 use lunfs_sys::FILE_EXPORTS;
 use rustix::fs::OFlags;
 

@@ -16,8 +16,8 @@ use lunfs_api::request::{self, Occasion};
 use lunfs_client::failure::is_reply;
 use lunfs_client::location;
 use lunfs_format::xattr::SHARED_XATTR;
-use lunfs_pool::moves::finish;
-use lunfs_pool::resolve;
+use lunfs_paths::finish;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::FILE_EXPORTS;
 
 use self::attachment::{Attachment, Content};
@@ -99,7 +99,7 @@ fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachmen
 
 /// Returns whether the daemon knows announcements.
 fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> {
-    let (mount, path) = resolve::trusted_file(path)?;
+    let Resolved { mount, inside: path } = resolve::trusted_file(path)?;
     match location::call(&mount, request::AnnounceVm { path, occasion, tpm }) {
         Err(why) if is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
         announced => announced.map(|_| true),

@@ -15,10 +15,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use lunfs_api::ErrorKind;
-use lunfs_client::control;
 use lunfs_client::failure::failure_of;
-use lunfs_pool::moves::finish;
-use lunfs_pool::resolve;
+use lunfs_paths::{finish, resolve};
 use lunfs_terminal::out::errln;
 
 use self::domain::{Below, Source};
@@ -75,7 +73,7 @@ struct Volumes;
 impl domain::Files for Volumes {
     /// A path in a pool that cannot be looked up counts too, and `chain_of` then says why.
     fn is_on_volume(&self, path: &str) -> bool {
-        control::containing_mount(Path::new(path)).is_ok_and(|mount| mount.is_some())
+        resolve::as_written(Path::new(path)).is_ok_and(|found| found.is_some())
             || !matches!(lunfs_pool::locate(Path::new(path)), Ok(None))
     }
 

@@ -11,10 +11,11 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use lunfs_api::transfer::Peer;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::if_found;
 use lunfs_format::xattr::IMPORTED_VM_XATTR;
 use lunfs_image::survey::Found;
 use lunfs_mover::plan::digest;
-use lunfs_pool::resolve::{self, Target};
+use lunfs_paths::resolve::{self, Target};
 use lunfs_sys::text::encode;
 use lunfs_vm::proxmox::cluster::{self, GUESTS};
 use lunfs_vm::proxmox::existing::Config;
@@ -135,14 +136,9 @@ impl Taken {
 }
 
 fn names(dir: &Path) -> Result<Vec<String>> {
-    use io::ErrorKind::{NotADirectory, NotFound};
     let list = || fs::read_dir(dir)?.map(|entry| Ok(encode(entry?.file_name()))).collect();
-    match list() {
-        Err::<_, io::Error>(error) if matches!(error.kind(), NotFound | NotADirectory) => {
-            Ok(Vec::new())
-        }
-        names => names.with_context(|| format!("cannot list {}", encode(dir))),
-    }
+    let names = if_found(list()).with_context(|| format!("cannot list {}", encode(dir)))?;
+    Ok(names.unwrap_or_default())
 }
 
 /// The IDs of one batch.

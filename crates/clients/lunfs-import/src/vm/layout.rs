@@ -10,7 +10,7 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, unique};
 use lunfs_client::failure::refused;
 use lunfs_mover::plan::digest;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
 use lunfs_vm::proxmox::cluster::GUESTS;
 use lunfs_vm::{Connection, Placement, Vm, Written, libvirt, proxmox};

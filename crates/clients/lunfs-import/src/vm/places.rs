@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::failure_of;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 
 /// The file of this path, if there is one.
 pub fn existing(path: &Path) -> Result<Option<Disk>> {

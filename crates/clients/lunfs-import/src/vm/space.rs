@@ -7,7 +7,7 @@ use anyhow::Result;
 use lunfs_api::request;
 use lunfs_client::disk::Disk;
 use lunfs_mover::room::Room;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 
 use super::inspect::{self, milestone_name};
 use super::layout::base_path;

@@ -15,7 +15,7 @@ use lunfs_api::scrub::{Ancestry, DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{self, Disk, unique};
-use lunfs_client::failure::{failure_of, is_no_disk, is_too_old, refused};
+use lunfs_client::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused};
 use lunfs_format::xattr::CHECKSUMS_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -117,10 +117,9 @@ pub(super) fn each_disk(
 
 /// `None`: it is missing, or a user may have planted it, which must not stop backups.
 fn trusted_directory(path: &Path) -> io::Result<Option<PathHandle>> {
-    // A link gives `NotADirectory`. An ID-mapped mount may show root's directory as a closed one.
-    use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
+    // A link counts as absent. An ID-mapped mount may show root's directory as a closed one.
     let dir = match Directory::open(path) {
-        Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied) => {
+        Err(e) if is_absent(e.kind()) || e.kind() == io::ErrorKind::PermissionDenied => {
             return Ok(None);
         }
         dir => PathHandle::new(dir?.file)?,

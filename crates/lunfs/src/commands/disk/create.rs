@@ -17,7 +17,7 @@ use lunfs_image::detect::driver_of;
 use lunfs_import::create::{NewDisk, snapshot_at};
 use lunfs_import::image::ImportOptions;
 use lunfs_mover::copy;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
@@ -108,7 +108,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     }
     let size = options.size.map(|Size(bytes)| bytes);
     let real = &resolve::place(&options.path, size.unwrap_or(0))?;
-    let (mount, path) = resolve::name_on_mount(real)?;
+    let Resolved { mount, inside: path } = resolve::name_on_mount(real)?;
     let target = disk::Disk::named(real)?;
     let new = NewDisk { mount: mount.clone(), target, size, provisioning: provisioning.into() };
     new.ensure_possible()?;

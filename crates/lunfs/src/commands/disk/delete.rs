@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_client::location::{self, shown};
-use lunfs_pool::disks::delete::{self, Deletion};
+use lunfs_disks::delete::{self, Deletion};
 use lunfs_terminal::out::{self, outln};
 
 /// Arguments of `disk delete`.

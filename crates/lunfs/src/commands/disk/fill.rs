@@ -14,7 +14,7 @@ use lunfs_import::image::ImportOptions;
 use lunfs_import::instant;
 use lunfs_mover::lost;
 use lunfs_mover::supply::Daemon;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::Size;
 

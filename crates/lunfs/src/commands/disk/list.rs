@@ -9,7 +9,7 @@ use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_client::location::{self, shown};
-use lunfs_pool::disks::list::{self, Listing};
+use lunfs_disks::list::{self, Listing};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;

@@ -8,7 +8,7 @@ use lunfs_api::reply::MappedRun;
 use lunfs_api::{record, request};
 use lunfs_cli::name::DiskAt;
 use lunfs_client::location;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::outln;
 
 use crate::runs::{Origin, RunList};
@@ -38,7 +38,7 @@ record! {
 
 /// Prints a line per range. The text output omits ranges without data.
 pub fn run(Options { disk: DiskAt { disk, snapshot }, json }: &Options) -> Result<ExitCode> {
-    let (mount, path) = resolve::file(disk)?;
+    let Resolved { mount, inside: path } = resolve::file(disk)?;
     let fetch = |from| {
         let (path, snapshot) = (path.clone(), snapshot.clone());
         location::call(&mount, request::Map { path, snapshot, from })

@@ -10,7 +10,7 @@ use lunfs_cli::waiting::Waiting;
 use lunfs_client::job;
 use lunfs_client::location::{self, shown};
 use lunfs_format::SECTOR;
-use lunfs_pool::{disks, resolve};
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, outln};
 
@@ -69,7 +69,7 @@ record! {
 }
 
 pub fn share(Share { disk, anchor, undo, no_wait, json }: &Share) -> Result<ExitCode> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     if *anchor {
         let (start, waiting) = (request::StartAnchor { path: path.clone() }, Waiting::of(*no_wait));
         let ended = waiting.run(&mount, start, *json);
@@ -106,10 +106,10 @@ fn warn_of_large_sectors(mount: &Mount) -> Result<()> {
 
 pub fn mark(Mark { dir, undo, show, json }: &Mark) -> Result<ExitCode> {
     let marked = if *show {
-        let (mount, path) = resolve::file(dir)?;
+        let Resolved { mount, inside: path } = resolve::file(dir)?;
         location::call(&mount, request::MarkDirectory { path, marked: None })?
     } else {
-        disks::mark_directory(dir, !undo)?
+        lunfs_disks::mark_directory(dir, !undo)?
     };
     match json {
         true => out::json(Marked { path: location::absolute(dir), marked }),

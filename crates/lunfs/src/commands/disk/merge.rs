@@ -8,7 +8,7 @@ use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::{job, location};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
@@ -25,7 +25,7 @@ pub struct Options {
 
 /// Starts the job, and waits for it.
 pub fn run(Options { disk, waiting, json }: &Options) -> Result<ExitCode> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let merged = waiting.run(&mount, request::StartMerge { path }, *json);
     match merged.map_err(|e| job::explain_if_too_old(&mount, e))? {
         Some(job) if *json => out::json(job),

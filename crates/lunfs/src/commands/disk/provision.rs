@@ -9,7 +9,7 @@ use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::{job, location};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 
 /// When the space of a disk is allocated.
@@ -55,7 +55,7 @@ pub fn run(Options { disk, provisioning, waiting, json }: &Options) -> Result<Ex
                    space, which reads as zeroes too";
         return Err(CouldNotRun(why.into()).into());
     }
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let thick = *provisioning == Provisioning::Thick;
     let ended = waiting.run(&mount, request::StartProvision { path, thick }, *json);
     match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {

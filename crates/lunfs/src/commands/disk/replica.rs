@@ -9,7 +9,7 @@ use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
 use lunfs_mover::{receive, traits};
-use lunfs_pool::{expected, resolve};
+use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
@@ -82,7 +82,7 @@ pub fn promote(
 
 fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> Result<()> {
     let snapshot = receive::promote(disk, snapshot, force)?.map(|version| version.name);
-    expected::forget_replica(disk);
+    lunfs_expected::forget_replica(disk);
     if snapshot.as_deref().is_some_and(receive::is_of_demotion) {
         errln!("{} is as it was at its demotion, without any writes of another site", disk.shown());
     }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use lunfs_api::reply::Export;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::{control, location};
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 
 use super::Single;
@@ -27,7 +27,7 @@ impl Single {
             return true;
         }
         // A file that cannot be found counts as not exported, which is reported and ends no export.
-        let Ok((on, path)) = resolve::file(disk) else { return false };
+        let Ok(Resolved { mount: on, inside: path }) = resolve::file(disk) else { return false };
         let stats = std::fs::metadata(disk).ok().filter(|_| on.device == mount.device);
         let inode = stats.map(|stats| stats.ino());
         let settings = export.settings.as_ref();

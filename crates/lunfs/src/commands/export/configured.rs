@@ -18,7 +18,7 @@ use lunfs_api::{ErrorKind as ApiError, record, request};
 use lunfs_client::failure::is_reply;
 use lunfs_client::{control, location};
 use lunfs_health::Disagreements;
-use lunfs_pool::resolve;
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln};
@@ -200,13 +200,13 @@ fn mount_as_written(disk: &Path) -> Option<Mount> {
 /// error: `export all` then names it, and `status` reports the line as missing.
 fn mount_of(export: &Single) -> Option<Mount> {
     let disk = &export.common().path.disk;
-    mount_as_written(disk).or_else(|| resolve::file(disk).ok().map(|(mount, _)| mount))
+    mount_as_written(disk).or_else(|| resolve::file(disk).ok().map(|found| found.mount))
 }
 
 /// Returns `None` if the file is exported at this socket already, as the line says.
 fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
-    let (mount, path) = resolve::trusted_file(&common.path.disk)?;
+    let Resolved { mount, inside: path } = resolve::trusted_file(&common.path.disk)?;
     // Directories in /run do not survive a reboot.
     let is_default = matches!(line, Single::File { at: None, .. });
     if let Some(dir) = line.address().parent().filter(|_| !is_default) {

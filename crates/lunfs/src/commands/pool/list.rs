@@ -8,8 +8,9 @@ use lunfs_api::record;
 use lunfs_api::watch::Rates;
 use lunfs_client::location::shown;
 use lunfs_client::monitor::Target;
+use lunfs_paths::resolve;
 use lunfs_pool::record::Record;
-use lunfs_pool::{Member, Pool, resolve};
+use lunfs_pool::{Member, Pool};
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
 

@@ -8,22 +8,22 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_cli::transfer::Rate;
 use lunfs_client::location::shown;
+use lunfs_drain::plan::{MoveRow, Orders};
+use lunfs_drain::queue::Limits;
+use lunfs_drain::remains::Obstacle;
+use lunfs_drain::run::{self, Mode, Run};
+use lunfs_drain::worker::{RETRY_MS, Worker};
 use lunfs_ha::pools::TENANTS;
 use lunfs_mover::job::Options;
-use lunfs_pool::moves::plan::{MoveRow, Orders};
-use lunfs_pool::moves::queue::Limits;
-use lunfs_pool::moves::remains::Obstacle;
-use lunfs_pool::moves::run::{self, Mode, Run};
-use lunfs_pool::moves::worker::{RETRY_MS, Worker};
-use lunfs_pool::{Pool, resolve};
+use lunfs_paths::resolve;
+use lunfs_pool::Pool;
 use lunfs_sys::now_ms;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
 use crate::commands::transfer;
-
-pub use lunfs_pool::moves::run::Report as Output;
+pub use lunfs_drain::run::Report as Output;
 
 const LEFT: &str = "the workers go on, unless the command is repeated with --undo";
 

@@ -12,12 +12,12 @@ use lunfs_api::record;
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
 use lunfs_client::failure::{CouldNotRun, is_refused_by};
 use lunfs_client::location::{self, shown};
+use lunfs_disks::delete;
+use lunfs_disks::list::{self, Listing};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
 use lunfs_mover::prune::{Choice, Retention};
-use lunfs_pool::disks::delete;
-use lunfs_pool::disks::list::{self, Listing};
-use lunfs_pool::resolve::{self, Target};
+use lunfs_paths::resolve::{self, Resolved, Target};
 use lunfs_rules::disk_state::Condition;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -160,7 +160,7 @@ impl Pruning<'_> {
 
     fn prune_disk(&mut self, disk: &Path, listed: Vec<ListedSnapshot>) -> Result<()> {
         let path = location::absolute(disk);
-        let (mount, inside) = resolve::file(disk)?;
+        let Resolved { mount, inside } = resolve::file(disk)?;
         if !self.disks.insert((mount.device, inside)) {
             return Ok(());
         }

@@ -3,10 +3,15 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`backing`] | the images that need a disk |
 //! | [`list`] | finds the disks below a directory, and their snapshots |
 //! | [`resize`] | the valid sizes; changes a size |
 //! | [`delete`] | deletes disks and snapshots, after the checks that no daemon makes |
 
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+pub mod backing;
 pub mod delete;
 pub mod list;
 pub mod resize;
@@ -16,13 +21,13 @@ use std::path::Path;
 use anyhow::Result;
 use lunfs_api::request;
 use lunfs_client::location::{self, shown};
-
-use crate::{Named, resolve, tree};
+use lunfs_paths::resolve::{self, Resolved};
+use lunfs_pool::{Named, tree};
 
 /// Sets or removes the mark that makes the new files of a directory disks, for a name of a pool on
 /// all members. Returns whether the directory is marked now.
 pub fn mark_directory(dir: &Path, is_marked: bool) -> Result<bool> {
-    let (mount, path) = resolve::file_to_change(dir)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(dir)?;
     let named = resolve::spelled(dir)?;
     named.iter().try_for_each(|named| named.pool.ensure_complete()).map_err(resolve::typed)?;
     let marked = Some(is_marked);

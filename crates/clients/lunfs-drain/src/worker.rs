@@ -15,17 +15,17 @@ use anyhow::{Result, ensure};
 use lunfs_client::disk::Disk;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate;
+use lunfs_paths::finish::{self, Sharing, disk_on, host_on};
+use lunfs_pool::verdict::LEFT;
+use lunfs_pool::{Backlog, Member, Pool, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
 
-use super::finish::{self, Sharing, disk_on, host_on};
-use super::plan::MoveRow;
-use super::queue::{FAILURE_MAX, Move, Queue};
-use super::remains::Obstacle;
-use super::task::{Outcome, Task};
-use super::{Tenants, domains, orphans};
-use crate::verdict::LEFT;
-use crate::{Backlog, Member, Pool, survey, tree};
+use crate::plan::MoveRow;
+use crate::queue::{FAILURE_MAX, Move, Queue};
+use crate::remains::Obstacle;
+use crate::task::{Outcome, Task};
+use crate::{Tenants, domains, orphans};
 
 /// The age at which a periodic worker plans a drain again, and retries a failed move.
 pub const RETRY_MS: u64 = 600_000;
@@ -219,7 +219,7 @@ pub fn with_rescue<T>(worker: &Worker<'_>, work: impl FnOnce() -> T) -> T {
         for entry in Queue::of(from)?.moves.iter().filter(|entry| entry.host == host) {
             if entry.manual.is_some() || has_committed(from, entry) {
                 let pool =
-                    crate::all()?.into_iter().find(|pool| pool.member(&from.volume).is_some());
+                    lunfs_pool::all()?.into_iter().find(|pool| pool.member(&from.volume).is_some());
                 // Its entry keeps a failure.
                 drop(worker.attempt(pool.as_ref(), from, entry)?);
             }
@@ -230,7 +230,7 @@ pub fn with_rescue<T>(worker: &Worker<'_>, work: impl FnOnce() -> T) -> T {
         let (_running, ended) = channel::<()>();
         threads.spawn(move || {
             while ended.recv_timeout(RESCUE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let volumes = survey::writable_volumes().unwrap_or_default();
+                let volumes = lunfs_pool::writable_volumes().unwrap_or_default();
                 volumes.iter().for_each(|volume| drop(rescue(volume)));
             }
         });
@@ -251,5 +251,8 @@ pub fn note_backlog(pool: &Pool) {
         let pending = moves.len() - failed - still_read;
         Some((member.volume.clone(), Backlog { pending, blocked, still_read }))
     };
-    crate::note_backlog(&pool.record, &BTreeMap::from_iter(pool.members.iter().filter_map(of)));
+    lunfs_pool::note_backlog(
+        &pool.record,
+        &BTreeMap::from_iter(pool.members.iter().filter_map(of)),
+    );
 }

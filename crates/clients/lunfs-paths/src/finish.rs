@@ -1,5 +1,6 @@
 //! Ends a move whose command has died in its last steps, so that a VM can start.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -14,16 +15,16 @@ use lunfs_client::wait::poll;
 use lunfs_mover::job::Options;
 use lunfs_mover::plan::digest;
 use lunfs_mover::relocate::{MoveRequest, relocate, unfinished};
+use lunfs_pool::plain::{self, Side};
+use lunfs_pool::record::Label;
+use lunfs_pool::verdict::LEFT;
+use lunfs_pool::{Located, Member, Unfinished, tree};
 use lunfs_rules::vm_files;
 use lunfs_sys::file_exports;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
 
-use super::checks::users_of;
-use super::plain::{self, Side};
-use crate::record::Label;
-use crate::verdict::LEFT;
-use crate::{Located, Member, Unfinished, resolve, tree};
+use crate::resolve;
 
 /// How long a running command gets for the last steps of its move.
 const GRACE: Duration = Duration::from_secs(10);
@@ -87,6 +88,12 @@ pub fn disk_on(member: &Member, name: &Path) -> Result<Disk> {
     let is_there = disk.mount.is(member.mount()?) && disk.path() == encode(name);
     ensure!(is_there, "{} now leads to {}", encode(member.point.join(name)), disk.shown());
     Ok(disk)
+}
+
+/// The hosts that use a disk. This reads its maps.
+pub fn users_of(disk: &Disk) -> Result<BTreeSet<String>> {
+    let found = disk.call(request::Disk { path: disk.path(), space: true })?;
+    Ok(found.conditions.into_iter().flatten().filter_map(|condition| condition.host).collect())
 }
 
 /// Repeats the move of a disk that has committed.
@@ -169,7 +176,7 @@ fn move_to_other_name(path: &Path) -> Result<Option<[Disk; 2]>> {
 
 /// The original that the export at a path serves, if that is of a medium which has moved to `real`.
 fn exported_original(export: &Path, real: &Path) -> Result<Option<PathBuf>> {
-    let named = vm_files::is_medium(real).then(|| crate::named(real)).transpose()?.flatten();
+    let named = vm_files::is_medium(real).then(|| lunfs_pool::named(real)).transpose()?.flatten();
     let mount = file_exports()?.into_iter().rfind(|mount| mount.point == export);
     let Some((named, mount)) = named.zip(mount) else { return Ok(None) };
     let original = tree::with_suffix(&mount.source_path().join(&named.name), LEFT);

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::placement::{Candidate, choose};
+use lunfs_pool::placement::{Candidate, choose};
 
 /// A balance ignores members whose used shares differ by no more than this.
 const TOLERANCE: f64 = 0.10;

@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use lunfs_client::disk::Disk;
 use lunfs_mover::relocate::old_name;
+use lunfs_pool::record::Record;
+use lunfs_pool::{Located, Named};
 use lunfs_sys::text::{decode, encode};
 
-use crate::record::Record;
-use crate::{Located, Named, resolve};
+use crate::resolve;
 
 /// A file of a pool, however its path is spelled.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +31,7 @@ pub struct Known(Vec<Record>);
 impl Known {
     /// Reads this machine's memory.
     pub fn read() -> Known {
-        Known(crate::remembered().into_iter().map(|(record, _)| record).collect())
+        Known(lunfs_pool::remembered().into_iter().map(|(record, _)| record).collect())
     }
 
     /// The file that a path names, if the pool or the volume at its root satisfies `is_owner`.
@@ -52,14 +53,14 @@ impl Known {
 /// Where a file is now.
 pub fn real(path: &Path) -> Result<PathBuf> {
     let path = resolve::name(path);
-    Ok(crate::locate(&path)?.map_or(path, |located| located.path))
+    Ok(lunfs_pool::locate(&path)?.map_or(path, |located| located.path))
 }
 
 /// The disk that a path leads to, and its path in backups.
 pub fn find(path: &Path) -> Result<(Disk, String)> {
     // Unlike other commands, a backup refuses a duplicate, whose series would mix two disks.
     let (given, path) = (path, &resolve::name(path));
-    let found = crate::locate(path)?;
+    let found = lunfs_pool::locate(path)?;
     if given != path {
         resolve::real(given)?;
     }
@@ -77,9 +78,9 @@ pub fn find(path: &Path) -> Result<(Disk, String)> {
 
 /// A path as a name of a pool, unless it is that of a volume which has replaced a member.
 fn named(path: &Path) -> Result<Option<Named>> {
-    let Some(named) = crate::named(path)? else { return Ok(None) };
+    let Some(named) = lunfs_pool::named(path)? else { return Ok(None) };
     let is_replaced = named.is_former() && lunfs_client::control::containing_mount(path)?.is_some();
-    Ok(is_in_pool(crate::locate(path), is_replaced)?.then_some(named))
+    Ok(is_in_pool(lunfs_pool::locate(path), is_replaced)?.then_some(named))
 }
 
 /// Whether a path belongs to its pool, by the result of its lookup. `is_replaced`: another volume
@@ -88,7 +89,7 @@ fn is_in_pool(lookup: Result<Option<Located>>, is_replaced: bool) -> Result<bool
     match lookup {
         Ok(found) => Ok(found.is_some()),
         Err(_) if !is_replaced => Ok(true),
-        Err(error) if crate::is_missing(&error) => Ok(false),
+        Err(error) if lunfs_pool::is_missing(&error) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -122,7 +123,7 @@ pub fn is_same(a: &str, b: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Unresolved::{Missing, Unreachable};
+    use lunfs_pool::Unresolved::{Missing, Unreachable};
 
     /// While the new volume did not answer, a restore to it went to the pool instead.
     #[test]

@@ -12,17 +12,17 @@ use lunfs_api::{ErrorKind, reply};
 use lunfs_client::disk::call;
 use lunfs_client::failure::{failure_of, is_reply};
 use lunfs_mover::overlay;
+use lunfs_paths::finish::disk_on;
+use lunfs_pool::placement::group_of;
+use lunfs_pool::verdict::{ARRIVING, LEAVING, LEFT};
+use lunfs_pool::{Member, Pool, tree};
 use lunfs_rules::vm_files;
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
 use rustix::fs::OFlags;
 
-use super::finish::disk_on;
-use super::planner::{Item, Volume};
-use super::queue::Queue;
-use crate::placement::group_of;
-use crate::verdict::{ARRIVING, LEAVING, LEFT};
-use crate::{Member, Pool, tree};
+use crate::planner::{Item, Volume};
+use crate::queue::Queue;
 
 /// The longest backing chain that is put in order.
 const DEPTH_MAX: usize = 200;
@@ -289,7 +289,7 @@ impl Inventory {
         let leads_to_image = |link: &Entry| {
             let target = link.path.read_link().ok()?;
             let name = match target.is_absolute() {
-                true => crate::named(&target).ok()??.name,
+                true => lunfs_pool::named(&target).ok()??.name,
                 false => tree::beside(&link.name, &target)?,
             };
             Some(is_image(&self.entries[*names.get(&name)?]))
@@ -362,7 +362,6 @@ mod tests {
     use lunfs_harness::Scratch;
 
     use super::*;
-    use crate::pool::tests::pool_of;
 
     /// A drain would have spread its files over the members.
     #[test]
@@ -389,7 +388,8 @@ mod tests {
         let entries = vec![entry("top", vec![base.path.clone()]), base];
         let mut inventory = Inventory { volumes: Vec::new(), entries };
         let names = inventory.match_names();
-        inventory.tie_images(&pool_of(Vec::new()), &names);
+        let pool = Pool { record: Default::default(), members: Vec::new(), is_split: false };
+        inventory.tie_images(&pool, &names);
         assert!(inventory.entries[1].obstacle.is_some());
     }
 }

@@ -11,23 +11,22 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lunfs_api::ErrorKind;
 use lunfs_client::control;
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, volume_of};
 use lunfs_client::failure::refused;
 use lunfs_client::location::whole_mount;
+use lunfs_disks::backing::{self, Change};
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::relocate::{self, MoveRequest};
-use lunfs_mover::supply::volume_of;
+use lunfs_paths::finish::{self, Sharing, has_moved, host_on};
+use lunfs_paths::resolve::{self, NameOnMember, typed};
+use lunfs_pool::verdict::NameState;
+use lunfs_pool::{Member, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use super::checks::hosts_without;
-use super::finish::{self, Sharing, has_moved, host_on};
-use super::queue::{Manual, Move, Queue};
-use crate::backing::{self, Change};
-use crate::resolve::{self, NameOnMember, typed};
-use crate::verdict::NameState;
-use crate::{Member, tree};
+use crate::checks::hosts_without;
+use crate::queue::{Manual, Move, Queue};
 
 /// How long a command waits for the planned move of another name with the same lock.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(86_400);
@@ -46,7 +45,7 @@ pub struct Limits {
 pub fn ends(source: &Path, to: &Path, new: PathBuf) -> Result<[PathBuf; 2]> {
     let mut old = resolve::real(source)?;
     let file = old.canonicalize().unwrap_or_else(|_| old.clone());
-    let found = resolve::on_volume(&file)?.map(|disk| resolve::name_on_member(&disk));
+    let found = resolve::writable_name(&file)?.map(|disk| resolve::name_on_member(&disk));
     if let Some(NameOnMember { pool, member, name }) = found.transpose()?.flatten() {
         // After the commit the name leads to the new disk, but the same command must finish.
         let states = pool.states_of(&name).map_err(typed)?;
@@ -56,7 +55,7 @@ pub fn ends(source: &Path, to: &Path, new: PathBuf) -> Result<[PathBuf; 2]> {
         {
             old = from.point.join(&name);
         }
-        if crate::spelled(&resolve::name(to))
+        if lunfs_pool::spelled(&resolve::name(to))
             .is_some_and(|(own, rest)| own == pool.record.name && rest == "")
         {
             resolve::point(to)?;

@@ -6,10 +6,11 @@ use anyhow::{Context, Result, bail};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::failure::is_reply;
 use lunfs_client::location::{self, shown};
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 use lunfs_terminal::size::{Change, Size};
 
-use crate::{backing, resolve};
+use crate::backing;
 
 /// Each attempt at a resize fails only because another one has succeeded.
 const RESIZE_ATTEMPTS: u32 = 1000;
@@ -34,7 +35,7 @@ pub fn checked_size(size: u64) -> Result<u64> {
 
 /// Changes the size of a disk. It shrinks only with `may_shrink`, and if no image needs it.
 pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let shown = shown(disk);
     for _ in 0..RESIZE_ATTEMPTS {
         let old = location::call(&mount, request::Disk { path: path.clone(), space: false })?.size;

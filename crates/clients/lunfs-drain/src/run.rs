@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::record;
 use lunfs_client::location::shown;
+use lunfs_pool::{Member, Pool, membership};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
 
-use super::checks::ensure_same_hosts;
-use super::plan::{MoveRow, Orders, Plan};
-use super::queue::{Limits, Move, Queue};
-use super::remains::Obstacle;
-use super::worker::{Pass, RETRY_MS, Worker, note_backlog, with_rescue};
-use crate::{Member, Pool, membership, survey};
+use crate::checks::ensure_same_hosts;
+use crate::plan::{MoveRow, Orders, Plan};
+use crate::queue::{Limits, Move, Queue};
+use crate::remains::Obstacle;
+use crate::worker::{Pass, RETRY_MS, Worker, note_backlog, with_rescue};
 
 /// The bounds of the time between two passes that find work only for other machines.
 const POLL_MIN: Duration = Duration::from_millis(250);
@@ -241,15 +241,15 @@ fn queued(pool: &Pool) -> Result<Vec<(Move, MoveRow)>> {
 
 /// Whether another machine has made a move. After an error, the move is only not reported.
 fn has_arrived(row: &MoveRow) -> bool {
-    let Ok(Some(named)) = crate::named(decode(&row.name).as_ref()) else { return false };
+    let Ok(Some(named)) = lunfs_pool::named(decode(&row.name).as_ref()) else { return false };
     named.find().is_ok_and(|(located, _)| Some(shown(located.point)) == row.to)
 }
 
 /// Makes this machine's share of the queued moves of all volumes, and renews the plans of drains.
 /// Returns whether it could go through all queues; each that it could not is named on stderr.
 pub fn work(worker: &Worker<'_>, report: &mut Report) -> Result<bool> {
-    let pools = crate::all()?;
-    let mut others = survey::writable_volumes()?;
+    let pools = lunfs_pool::all()?;
+    let mut others = lunfs_pool::writable_volumes()?;
     others.retain(|volume| pools.iter().all(|pool| pool.member(&volume.volume).is_none()));
     let mut failures = Vec::new();
     with_rescue(worker, || {

@@ -15,12 +15,12 @@ use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
 use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_mover::{copy, reader, scrub};
+use lunfs_paths::resolve::{self, Resolved};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::HostError;
 use rustix::io::Errno;
 
 use crate::backing::{self, Change};
-use crate::{expected, resolve};
 
 /// How a disk is deleted.
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ pub struct Deletion {
 pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> Result<DeletedDisk> {
     // A symlink is not followed: it would be left dangling.
     let real = &resolve::entry_to_delete(name)?;
-    let (mount, path) = resolve::name_on_mount(real)?;
+    let Resolved { mount, inside: path } = resolve::name_on_mount(real)?;
     ensure_exists(name, real)?;
     let disk = &Disk::named(real)?;
     // The checks use `disk`, and the request uses `path`.
@@ -61,7 +61,7 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
         scrub::forget(&mount, &history);
     }
     if history.role.as_ref().is_some_and(|role| role.kind == RoleKind::Replica) {
-        expected::forget_replica(disk);
+        lunfs_expected::forget_replica(disk);
     }
     // Its source may be gone, or out of reach.
     drop(copy::forget(&history));
@@ -116,7 +116,7 @@ fn without_mark(disk: &Disk, delete: impl Fn() -> Result<DeletedDisk>) -> Result
 
 /// Deletes a snapshot. With `is_forced`, also a damaged one, or one that a replica needs.
 pub fn snapshot(disk: &Path, name: &str, is_forced: bool) -> Result<()> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     if is_forced {
         return location::call(&mount, request::DiscardSnapshot { path, name: name.into() })
             .map(drop);
@@ -128,7 +128,7 @@ pub fn snapshot(disk: &Path, name: &str, is_forced: bool) -> Result<()> {
 
 /// Passes the checksums of a disk on, before the snapshots with these names are deleted.
 pub fn pass_checksums_on(disk: &Path, is_leaving: impl Fn(&str) -> bool) -> Result<()> {
-    let (mount, _) = resolve::file(disk)?;
+    let mount = resolve::file(disk)?.mount;
     if mount.is_read_only() {
         // Each deletion is refused.
         return Ok(());
@@ -168,7 +168,7 @@ fn may_lose_checksums(error: &anyhow::Error) -> bool {
 
 /// Deletes an expired snapshot by its ID, so that one that has taken its name meanwhile stays.
 pub fn expired_snapshot(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Result<()> {
-    let (mount, path) = resolve::file_to_change(disk)?;
+    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     ensure_guarded(&mount)?;
     let request = request::DeleteSnapshotWithId { path, name: name.clone(), id: id.clone() };
     match location::call(&mount, request) {
@@ -183,7 +183,7 @@ pub fn expired_snapshot(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Re
 
 /// For a dry run: fails if the role of a disk would keep its snapshot.
 pub fn check_snapshot(disk: &Path, name: &str) -> Result<()> {
-    let (mount, path) = resolve::file(disk)?;
+    let Resolved { mount, inside: path } = resolve::file(disk)?;
     // A disk without a role may have a guest, which a dry run must not pause.
     if location::call(&mount, request::Disk { path: path.clone(), space: false })?.role.is_some() {
         let operation = Operation::DeleteSnapshot.name().into();

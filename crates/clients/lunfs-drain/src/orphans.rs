@@ -7,17 +7,17 @@ use anyhow::{Context, Result};
 use lunfs_api::transfer::RoleKind;
 use lunfs_client::disk::Disk;
 use lunfs_mover::relocate;
+use lunfs_paths::finish::{self, host_on, is_mounted_by};
+use lunfs_pool::plain::{self, Side, Time};
+use lunfs_pool::verdict::LEFT;
+use lunfs_pool::{Member, tree};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::now_ms;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
 
-use super::finish::{self, host_on, is_mounted_by};
-use super::plain::{self, Side, Time};
-use super::queue::Move;
-use super::task::Outcome;
-use crate::verdict::LEFT;
-use crate::{Member, tree};
+use crate::queue::Move;
+use crate::task::Outcome;
 
 /// How long an entry waits for the volume of its unfinished copy.
 const TARGET_WAIT_MS: u64 = 7 * 86_400_000;
@@ -74,7 +74,7 @@ fn release(from: &Member, name: &Path, compared: Time) -> Result<Outcome> {
         return Ok(Outcome::Obsolete);
     }
     // After an error it stays, and the next pass looks again.
-    if !matches!(crate::locate(&from.point.join(name)), Ok(Some(_))) {
+    if !matches!(lunfs_pool::locate(&from.point.join(name)), Ok(Some(_))) {
         return Ok(Outcome::Lingers(compared));
     }
     plain::delete_original(&Side::of(from, name)?, compared).map(Outcome::from)

@@ -3,6 +3,9 @@
 //! An expectation stays on the volume that had its disk when it was added, also after a move, until
 //! that volume leaves its pool.
 
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,13 +18,12 @@ use lunfs_client::failure::is_too_old;
 use lunfs_client::watchlist::Store;
 use lunfs_client::{control, wait};
 use lunfs_mover::receive;
+use lunfs_paths::series::Known;
+use lunfs_pool::record::Record;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, now_ms, process};
 use lunfs_terminal::out::errln;
 use lunfs_terminal::time::ms;
-
-use crate::record::Record;
-use crate::series::Known;
 
 /// The limit of a replica for which none was given.
 pub const REPLICA_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);

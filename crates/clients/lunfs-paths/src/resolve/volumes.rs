@@ -7,13 +7,13 @@ use lunfs_api::ErrorKind;
 use lunfs_client::control;
 use lunfs_client::failure::refused;
 use lunfs_client::location::{mount_around, shown};
+use lunfs_pool::record::Entry;
+use lunfs_pool::{Located, Named, Pool, membership, watched};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use super::{file, is_root, locate, name, real, spelled, typed};
-use crate::record::Entry;
-use crate::{Located, Named, Pool, membership, watched};
+use super::{Resolved, file, is_mount_point, is_root, locate, name, real, spelled, typed};
 
 /// What an argument names on the volumes.
 pub enum Target {
@@ -58,7 +58,7 @@ pub struct Mounts {
 /// Finds a file or a directory.
 pub fn target(path: &Path) -> Result<Target> {
     let real = real(path)?;
-    let (mount, inside) = file(&real)?;
+    let Resolved { mount, inside } = file(&real)?;
     // The caller's request reports a file that cannot be examined.
     if !real.is_dir() {
         return Ok(Target::File(real));
@@ -70,7 +70,7 @@ pub fn target(path: &Path) -> Result<Target> {
         return Ok(Target::Directory(on_members(&named)));
     }
     let point = encode(&mount.point);
-    let pool = crate::remembered().into_iter().map(|(pool, _)| pool).find(|pool| {
+    let pool = lunfs_pool::remembered().into_iter().map(|(pool, _)| pool).find(|pool| {
         let is_here = |entry: &Entry| entry.point == point;
         pool.members.iter().chain(&pool.former).any(is_here) && !pool.members.iter().all(is_here)
     });
@@ -100,7 +100,7 @@ fn on_members(Named { pool, name, .. }: &Named) -> Directory {
 
 /// The mount points of a pool as this machine has last seen it, if the path is `/@POOL` or below.
 fn remembered_points(path: &Path) -> Option<Vec<PathBuf>> {
-    let (pool, _) = crate::spelled(path)?;
+    let (pool, _) = lunfs_pool::spelled(path)?;
     let members = watched::all().into_iter().filter(|member| member.pool == pool);
     let points = Vec::from_iter(members.map(|member| decode(&member.point).into()));
     (!points.is_empty()).then_some(points)
@@ -128,13 +128,13 @@ fn volumes(path: &Path) -> Result<Volumes> {
     }
     let is_file = |located: &Located| {
         let states = located.named.pool.states_of(&located.named.name)?;
-        anyhow::Ok(!states.contains(&crate::verdict::NameState::Directory))
+        anyhow::Ok(!states.contains(&lunfs_pool::verdict::NameState::Directory))
     };
     let Some(Named { pool, name, .. }) = spelled(&path)? else {
-        let is_point = control::containing_mount(&path)?.is_some_and(|mount| mount.point == path);
-        let may_have_moved = !is_point && !crate::remembered().is_empty();
+        let is_point = is_mount_point(&path)?;
+        let may_have_moved = !is_point && !lunfs_pool::remembered().is_empty();
         // After an error it stands for the mount that it is below, whose state the command reports.
-        let located = may_have_moved.then(|| crate::locate(&path).ok()?).flatten();
+        let located = may_have_moved.then(|| lunfs_pool::locate(&path).ok()?).flatten();
         let located = located.filter(|located| is_file(located).unwrap_or(false));
         return Ok(Volumes::One(located.map_or(path, |located| located.path)));
     };
@@ -210,10 +210,10 @@ fn mounts_by(path: Option<&Path>, find: fn(&Path) -> Result<Mount>) -> Result<Mo
 /// The pool that is called `NAME` or `/@NAME`, or that has the volume or the file of a path.
 pub fn pool(argument: &str) -> Result<Pool> {
     let path = name(decode(argument).as_ref());
-    let by_name = membership::called(crate::all()?, argument);
+    let by_name = membership::called(lunfs_pool::all()?, argument);
     if by_name.is_ok() || !argument.contains('/') {
         return by_name;
     }
-    let pool = crate::of(&path).map_err(typed)?;
+    let pool = lunfs_pool::of(&path).map_err(typed)?;
     pool.with_context(|| format!("{argument} is in no pool"))
 }

@@ -7,12 +7,12 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use lunfs_api::{ErrorKind, record};
 use lunfs_client::failure::refused;
+use lunfs_pool::verdict::LEFT;
+use lunfs_pool::{Member, Pool, tree};
 use lunfs_sys::text::encode;
 
-use super::Tenants;
-use super::queue::Queue;
-use crate::verdict::LEFT;
-use crate::{Member, Pool, tree};
+use crate::Tenants;
+use crate::queue::Queue;
 
 /// The directories outside the pool that may hold data, and what to do about them.
 const PRIVATE: [(&str, &str); 2] = [

@@ -10,18 +10,18 @@ use lunfs_api::reply::HostState;
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_client::disk::{Disk, call};
 use lunfs_client::failure::is_refused_by;
+use lunfs_disks::backing::{self, Change};
 use lunfs_mover::relocate;
+use lunfs_paths::finish::{disk_on, host_on, users_of};
+use lunfs_pool::plain::Side;
+use lunfs_pool::verdict::{ARRIVING, LEFT};
+use lunfs_pool::{Member, tree};
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::text::encode;
 
-use super::domains;
-use super::finish::{disk_on, host_on};
-use super::inventory::Kind;
-use super::plain::Side;
-use super::queue::Limits;
-use crate::backing::{self, Change};
-use crate::verdict::{ARRIVING, LEFT};
-use crate::{Member, tree};
+use crate::domains;
+use crate::inventory::Kind;
+use crate::queue::Limits;
 
 /// A file that is to leave its member.
 pub struct Departure<'a> {
@@ -87,12 +87,6 @@ impl Departure<'_> {
         }
         Ok(())
     }
-}
-
-/// The hosts that use a disk. This reads its maps.
-pub fn users_of(disk: &Disk) -> Result<BTreeSet<String>> {
-    let found = disk.call(request::Disk { path: disk.path(), space: true })?;
-    Ok(found.conditions.into_iter().flatten().filter_map(|condition| condition.host).collect())
 }
 
 /// The host other than `own` that alone uses a disk.

@@ -9,17 +9,17 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::failure_of;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate::{self, MoveRequest};
+use lunfs_paths::finish::{disk_on, finish_disk, is_mounted_by, users_of};
+use lunfs_pool::plain::{self, Ending, Side, Time};
+use lunfs_pool::verdict::{ARRIVING, LEAVING, LEFT, NameState};
+use lunfs_pool::{Member, Pool, tree};
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 
-use super::checks::{Departure, other_user, users_of};
-use super::finish::{disk_on, finish_disk, is_mounted_by};
-use super::inventory::{Kind, STILL_READ};
-use super::orphans;
-use super::plain::{self, Ending, Side, Time};
-use super::queue::{Limits, Move, Queue};
-use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState};
-use crate::{Member, Pool, tree};
+use crate::checks::{Departure, other_user};
+use crate::inventory::{Kind, STILL_READ};
+use crate::orphans;
+use crate::queue::{Limits, Move, Queue};
 
 /// The result of an entry.
 pub enum Outcome {

@@ -6,20 +6,21 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_api::record;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::if_found;
 use lunfs_mover::relocate;
 use lunfs_mover::room::Room;
+use lunfs_paths::finish::disk_on;
+use lunfs_pool::{Member, Pool, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
 use lunfs_terminal::size::Size;
 
-use super::Tenants;
-use super::checks::{Departure, ensure_same_hosts, hosts_without};
-use super::finish::disk_on;
-use super::inventory::{Entry, Inventory, Kind};
-use super::planner::{self, Item, Targets, Volume};
-use super::queue::{Limits, Move, Queue};
-use super::remains::{self, Obstacle};
-use crate::{Member, Pool, tree};
+use crate::Tenants;
+use crate::checks::{Departure, ensure_same_hosts, hosts_without};
+use crate::inventory::{Entry, Inventory, Kind};
+use crate::planner::{self, Item, Targets, Volume};
+use crate::queue::{Limits, Move, Queue};
+use crate::remains::{self, Obstacle};
 
 record! {
     /// A move in the output.
@@ -230,7 +231,7 @@ impl<'p> Plan<'p> {
         match need {
             Ok(need) => entry.item.growth = need.saturating_sub(entry.item.size),
             Err(_) if is_moving()? => {}
-            Err(_) if tree::if_found(entry.path.symlink_metadata())?.is_none() => {
+            Err(_) if if_found(entry.path.symlink_metadata())?.is_none() => {
                 entry.item.is_pinned = true;
             }
             Err(why) => entry.obstacle = Some(format!("{why:#}")),

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
+use lunfs_paths::finish::host_on;
+use lunfs_pool::Member;
 use lunfs_sys::text::{decode, encode};
 
-use super::finish::host_on;
-use super::queue::Queue;
-use crate::Member;
+use crate::queue::Queue;
 
 /// Tells the workers of all machines which files of a member this machine's domains open directly.
 pub fn publish(member: &Member, all: &BTreeMap<PathBuf, String>) -> Result<()> {

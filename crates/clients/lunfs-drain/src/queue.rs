@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use lunfs_client::records::Records;
+use lunfs_pool::Member;
 use lunfs_rules::Stored;
 use serde::{Deserialize, Serialize};
-
-use crate::Member;
 
 const FILE: &str = "moves";
 /// The part of the queue that 0.5.0 does not know, and would drop when it rewrites [`FILE`].
@@ -218,7 +217,7 @@ mod tests {
     fn rewritten<T: Stored>(text: &str) -> T {
         let value = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string_pretty(&value).unwrap(), text.trim_end());
-        let format = include_str!("../../../../../docs/reference/format.md");
+        let format = include_str!("../../../../docs/reference/format.md");
         for (start, _) in text.lines().filter_map(|line| line.split_once("\":")) {
             let key = start.rsplit('"').next().unwrap();
             assert!(format.contains(&format!("{key}`")), "{key}");
@@ -228,11 +227,11 @@ mod tests {
 
     #[test]
     fn the_records_of_a_pool_keep_their_documented_keys() {
-        let label: crate::record::Label =
-            rewritten(include_str!("../../../../lunfs/tests/volumes/pool-members.json"));
+        let label: lunfs_pool::record::Label =
+            rewritten(include_str!("../../../lunfs/tests/volumes/pool-members.json"));
         assert!(label.is_binding() && label.pool.unknown.is_empty());
-        rewritten::<Queue>(include_str!("../../../../lunfs/tests/volumes/pool-moves.json"));
-        rewritten::<Extension>(include_str!("../../../../lunfs/tests/volumes/pool-moves-2.json"));
+        rewritten::<Queue>(include_str!("../../../lunfs/tests/volumes/pool-moves.json"));
+        rewritten::<Extension>(include_str!("../../../lunfs/tests/volumes/pool-moves-2.json"));
     }
 
     #[test]

@@ -17,10 +17,9 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{io_kind_of, refused};
 use lunfs_mover::overlay::{identity, needed_by};
 use lunfs_mover::reader::{Damage, Reader};
+use lunfs_paths::resolve::{self, NameOnMember, typed};
 use lunfs_sys::text::encode;
 use rustix::fs::OFlags;
-
-use crate::resolve::{self, NameOnMember, typed};
 
 /// What is about to happen to a disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,8 +93,8 @@ fn identity_beside(disk: &Disk, name: &Path, change: Change) -> Result<Option<(u
     if found.is_some() || change != Change::Removal || !path.is_absolute() {
         return Ok(found);
     }
-    match crate::locate(&path) {
-        Err(error) if crate::is_missing(&error) => Ok(None),
+    match lunfs_pool::locate(&path) {
+        Err(error) if lunfs_pool::is_missing(&error) => Ok(None),
         located => {
             let found = located?.map(|located| located.path.metadata()).transpose()?;
             Ok(found.map(|found| (found.dev(), found.ino())))

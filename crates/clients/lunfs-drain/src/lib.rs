@@ -3,8 +3,6 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`queue`] | the moves from a volume, in a record on it |
-//! | `plain` | moves a plain file or a link |
-//! | [`finish`] | ends a move whose command has died in its last steps |
 //! | [`remains`] | what keeps a member in its pool |
 //! | [`domains`] | the files that libvirt would not find after a move |
 //! | `planner` | which files move where. No I/O |
@@ -13,13 +11,14 @@
 //! | `task`, `orphans`, [`worker`] | carry out this machine's share of the queues |
 //! | [`run`] | the loops of a drain, a balance and a periodic worker |
 
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 mod checks;
 pub mod domains;
-pub mod finish;
 mod inventory;
 pub mod manual;
 mod orphans;
-mod plain;
 pub mod plan;
 mod planner;
 pub mod queue;
@@ -32,9 +31,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Result;
+use lunfs_pool::{Member, Pool};
 
 use self::remains::Obstacle;
-use crate::{Member, Pool};
 
 /// How to ask the users of a pool whose files and records cannot simply move. They are above this
 /// crate, since they look names up in it.

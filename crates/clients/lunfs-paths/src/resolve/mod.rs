@@ -7,6 +7,7 @@
 //! Invariant: a path at which a volume has a file means that very file, and no other volume is
 //! asked. So either of two duplicates can be examined and deleted.
 
+mod files;
 mod volumes;
 
 use std::fs;
@@ -14,23 +15,26 @@ use std::io::ErrorKind as IoKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::transfer::{History, RoleKind};
-use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
-use lunfs_client::location::{self, below_root, file_name, look_up, shown};
-use lunfs_client::{control, fstab};
-use lunfs_sys::text::{decode, encode};
-use lunfs_sys::{FILE_EXPORTS, HostError, Mount, file_exports};
-use rustix::io::Errno;
-
+pub use self::files::{
+    Resolved, as_written, file, file_to_change, is_mount_point, name_on_mount, on_volume,
+    trusted_file, without_links,
+};
 pub use self::volumes::{
     Directory, Mounts, Part, Target, mount, mounts, point, points, pool, target, watched_points,
     whole_mounts,
 };
-use crate::verdict::LEFT;
-use crate::{Located, Member, Named, Pool, Unresolved, record, survey, tree};
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::transfer::{History, RoleKind};
+use lunfs_api::{ErrorKind, request};
+use lunfs_client::disk::{Disk, call, volume_of};
+use lunfs_client::failure::{CouldNotRun, failure_of, is_absent, is_reply, refused};
+use lunfs_client::location::{self, look_up, shown};
+use lunfs_client::{control, fstab};
+use lunfs_pool::verdict::LEFT;
+use lunfs_pool::{Located, Member, Named, Pool, Unresolved, record, tree};
+use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{FILE_EXPORTS, HostError, Mount, file_exports};
+use rustix::io::Errno;
 
 /// A name on a member, through whichever mount.
 pub struct NameOnMember {
@@ -65,20 +69,21 @@ fn is_root() -> bool {
 
 /// Finds a file of a pool by any of its names, and fails for a duplicate.
 pub fn locate(path: &Path) -> Result<Option<Located>> {
-    crate::locate(&name(path)).map_err(typed)
+    lunfs_pool::locate(&name(path)).map_err(typed)
 }
 
 /// The pool and the name in `/@POOL/NAME`.
 pub fn spelled(path: &Path) -> Result<Option<Named>> {
     let path = &name(path);
-    let named = crate::spelled(path).map(|_| crate::named(path)).transpose().map_err(typed)?;
+    let named =
+        lunfs_pool::spelled(path).map(|_| lunfs_pool::named(path)).transpose().map_err(typed)?;
     Ok(named.flatten().filter(Named::is_spelled))
 }
 
 /// The path of an existing file. If none is found outside pools, the caller's access reports that.
 pub fn real(path: &Path) -> Result<PathBuf> {
     let is_there = |path: &Path| look_up(path, control::file_on_mount).map(drop);
-    find(path, is_there, |path| Ok(crate::locate(path)?.map(|located| located.path)))
+    find(path, is_there, |path| Ok(lunfs_pool::locate(path)?.map(|located| located.path)))
 }
 
 /// Like [`real`], but a link at the end of the path is not followed.
@@ -94,7 +99,7 @@ pub fn entry(path: &Path) -> Result<PathBuf> {
         }
     };
     find(path, is_there, |path| {
-        let found = crate::named(path)?.map(|named| named.find()).transpose()?;
+        let found = lunfs_pool::named(path)?.map(|named| named.find()).transpose()?;
         Ok(found.map(|(located, _)| located.path))
     })
 }
@@ -106,9 +111,9 @@ fn find(
     in_pool: impl Fn(&Path) -> Result<Option<PathBuf>>,
 ) -> Result<PathBuf> {
     let path = name(given);
-    let real = match crate::spelled(&path) {
+    let real = match lunfs_pool::spelled(&path) {
         Some(_) => in_pool(&path).map_err(typed)?,
-        None if !is_root() || !survey::may_be_in_pool(&path) => None,
+        None if !is_root() || !lunfs_pool::may_be_in_pool(&path) => None,
         None => match is_there(&path) {
             Ok(()) => None,
             Err(_) if is_reused(&path)? => None,
@@ -123,7 +128,7 @@ fn find(
 /// the files there must not act on those of the pool.
 fn is_reused(path: &Path) -> Result<bool> {
     // The lookup that follows reports an error.
-    let named = crate::named(path).ok().flatten().filter(Named::is_former);
+    let named = lunfs_pool::named(path).ok().flatten().filter(Named::is_former);
     let Some(named) = named else { return Ok(false) };
     let Some(mount) = control::containing_mount(path)? else {
         return Ok(fstab::points(fstab::FSTAB)?.contains(&named.root));
@@ -142,7 +147,7 @@ fn elsewhere(
     match lookup {
         // Work on all its disks must not spread to volumes that its user has not named.
         Ok(Some(real)) if tree::is_directory(&real)? => {
-            let whole = crate::named(path)?.map(|named| named.pool.path(&named.name));
+            let whole = lunfs_pool::named(path)?.map(|named| named.pool.path(&named.name));
             let why = format!(
                 "cannot use the directory {} ({error:#}); that of its pool is {}",
                 shown(path),
@@ -153,7 +158,7 @@ fn elsewhere(
         Ok(Some(real)) => Ok(Some(real)),
         // The caller would wait as long again.
         _ if error.is::<CouldNotRun>() => Err(error),
-        Err(error) if !crate::is_missing(&error) => Err(typed(error)),
+        Err(error) if !lunfs_pool::is_missing(&error) => Err(typed(error)),
         Ok(None) | Err(_) => Ok(None),
     }
 }
@@ -182,7 +187,7 @@ pub fn is_exported_at(path: &Path, real: &Path) -> Result<bool> {
 /// refused: its user may mean a duplicate or an old disk, which is gone already.
 pub fn entry_to_delete(path: &Path) -> Result<PathBuf> {
     let (real, given) = (entry(path)?, name(path));
-    if real != given && crate::spelled(&given).is_none() {
+    if real != given && lunfs_pool::spelled(&given).is_none() {
         let why = format!(
             "{} is on another member; nothing was done: to delete it there, give {}",
             shown(path),
@@ -202,10 +207,6 @@ pub fn disk(path: &Path) -> Result<Disk> {
     Disk::find(&real(path)?)
 }
 
-fn volume_of(mount: &Mount) -> Result<String> {
-    Ok(call(mount, request::Lease { holds: None })?.volume)
-}
-
 /// Where a name is in its pool, if its volume is in one.
 pub fn name_on_member(disk: &Disk) -> Result<Option<NameOnMember>> {
     let name = PathBuf::from(decode(&disk.path()));
@@ -217,7 +218,7 @@ pub fn name_on_member(disk: &Disk) -> Result<Option<NameOnMember>> {
         return Ok(None);
     }
     let volume = volume_of(&disk.mount)?;
-    Ok(crate::all()?.into_iter().find_map(|pool| {
+    Ok(lunfs_pool::all()?.into_iter().find_map(|pool| {
         let member = pool.member(&volume)?.clone();
         Some(NameOnMember { pool, member, name: name.clone() })
     }))
@@ -239,7 +240,6 @@ fn has_label(reply: Result<History>) -> Result<bool> {
 /// The result of a lookup, or `None` if the path itself is at fault: it is invalid, forbidden, or
 /// on no writable volume. A timeout or an I/O error says nothing about the path.
 fn if_valid<T>(lookup: Result<T>) -> Result<Option<T>> {
-    use IoKind::{InvalidFilename, InvalidInput, NotADirectory, NotFound, PermissionDenied};
     let Err(error) = lookup else { return lookup.map(Some) };
     let cause = match error.downcast_ref::<HostError>() {
         Some(host) if host.is_timeout() => return Err(CouldNotRun(host.full_message()).into()),
@@ -248,15 +248,14 @@ fn if_valid<T>(lookup: Result<T>) -> Result<Option<T>> {
     };
     match cause {
         None => Ok(None),
-        Some(NotFound | NotADirectory | PermissionDenied | InvalidFilename | InvalidInput) => {
-            Ok(None)
-        }
+        Some(IoKind::PermissionDenied | IoKind::InvalidInput) => Ok(None),
+        Some(kind) if is_absent(kind) => Ok(None),
         Some(_) => Err(error),
     }
 }
 
 /// A path as a name in a directory of a writable volume, if it is one. The file need not exist.
-pub fn on_volume(path: &Path) -> Result<Option<Disk>> {
+pub fn writable_name(path: &Path) -> Result<Option<Disk>> {
     if_valid(Disk::named(path))
 }
 
@@ -267,7 +266,7 @@ pub fn place(path: &Path, size: u64) -> Result<PathBuf> {
         return pool.place(&name, size, None).map_err(typed);
     }
     // The caller explains an invalid path, and resumes or refuses an existing one.
-    if let Some(new) = on_volume(path)?
+    if let Some(new) = writable_name(path)?
         && if_valid(new.exists())? == Some(false)
         && let Some(NameOnMember { pool, member, name }) = name_on_member(&new)?
     {
@@ -282,10 +281,13 @@ pub fn without_member(path: &Path) -> Result<Option<Named>> {
     if let Some(named) = spelled(path)? {
         return Ok(Some(named));
     }
-    if !is_root() || crate::remembered().is_empty() || control::containing_mount(path)?.is_some() {
+    if !is_root()
+        || lunfs_pool::remembered().is_empty()
+        || control::containing_mount(path)?.is_some()
+    {
         return Ok(None);
     }
-    let former = crate::named(path).map_err(typed)?.filter(Named::is_former);
+    let former = lunfs_pool::named(path).map_err(typed)?.filter(Named::is_former);
     Ok(if former.is_some() && is_reused(path)? { None } else { former })
 }
 
@@ -297,7 +299,7 @@ pub fn place_unless_on_volume(path: &Path, size: u64) -> Result<PathBuf> {
 
 /// The image that an argument names. That may be a URL, an export, or a file outside all volumes.
 pub fn image(path: &Path) -> Result<PathBuf> {
-    match crate::spelled(&name(path)) {
+    match lunfs_pool::spelled(&name(path)) {
         // The caller's access reports a path that cannot be examined.
         _ if !matches!(path.try_exists(), Ok(false)) => Ok(path.into()),
         Some(_) => real(path),
@@ -307,7 +309,7 @@ pub fn image(path: &Path) -> Result<PathBuf> {
 
 /// The path of a replica if that exists, and else for a new one.
 pub fn replica(path: &Path) -> Result<PathBuf> {
-    let real = crate::spelled(&name(path)).map_or_else(|| real(path), |_| Ok(name(path)))?;
+    let real = lunfs_pool::spelled(&name(path)).map_or_else(|| real(path), |_| Ok(name(path)))?;
     let is_replica = |disk: Disk| {
         let role = disk.find_history()?.and_then(|history| history.role);
         anyhow::Ok(role.is_some_and(|role| role.kind == RoleKind::Replica))
@@ -326,68 +328,6 @@ pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
     let member = pool.member(&volume_of(mount)?);
     let member = member.context("its source is not in that pool; use `lunfs disk copy`")?;
     pool.place(&name, 0, Some(&member.volume)).map_err(typed)
-}
-
-/// Resolves a file to its mount and its path relative to the volume root.
-pub fn file(path: &Path) -> Result<(Mount, String)> {
-    resolve(path, control::file_on_mount)
-}
-
-/// Like `file`, but follows a user's symlink only to that user's own files.
-pub fn trusted_file(path: &Path) -> Result<(Mount, String)> {
-    resolve(path, control::file_to_change)
-}
-
-/// Like `trusted_file`, but refuses a path through a read-only mount. The daemon does not learn
-/// through which of its mounts a file was named.
-pub fn file_to_change(path: &Path) -> Result<(Mount, String)> {
-    let (mount, inside) = trusted_file(path)?;
-    ensure!(
-        !mount.is_read_only(),
-        "{} is mounted read-only; nothing was done",
-        shown(&mount.point)
-    );
-    Ok((mount, inside))
-}
-
-fn resolve(
-    path: &Path,
-    lookup: fn(&Path) -> lunfs_sys::Result<(Mount, PathBuf)>,
-) -> Result<(Mount, String)> {
-    let path = &real(path)?;
-    let (mount, inside) = look_up(path, lookup).or_else(|error| {
-        let may_help = path.is_relative() && !error.is::<CouldNotRun>();
-        match may_help.then(renamed_working_directory).flatten() {
-            Some(dir) => look_up(&dir.join(path), lookup),
-            None => Err(error),
-        }
-    })?;
-    Ok((mount, below_root(&inside)))
-}
-
-/// The name of the working directory, if another host has renamed it or a directory above it. The
-/// kernel keeps the old one.
-fn renamed_working_directory() -> Option<PathBuf> {
-    let old = fs::read_link("/proc/self/cwd").ok()?;
-    let mount = control::containing_mount(&old).ok()??;
-    let inode = fs::metadata(".").ok()?.ino();
-    let inside = Path::new("/")
-        .join(decode(&location::call(&mount, request::DirectoryPath { inode }).ok()?));
-    Some(mount.point.join(inside.strip_prefix(&mount.root).ok()?)).filter(|new| *new != old)
-}
-
-/// Resolves a result of [`entry`] or [`place`]. The last component is not followed; the directory
-/// is resolved as by `file_to_change`.
-pub fn name_on_mount(path: &Path) -> Result<(Mount, String)> {
-    let is_point = look_up(path, control::mount_at)?.is_some();
-    ensure!(!is_point, "{} is a mount point; nothing was done", shown(path));
-    let name = file_name(path)?;
-    let (mount, inside) = file_to_change(directory_of(path))?;
-    let inside = Path::new("/").join(decode(&inside)).join(name);
-    let here = mount.point.join(inside.strip_prefix(&mount.root)?);
-    let is_covered = control::containing_mount(&here)?.is_none_or(|top| top.id != mount.id);
-    ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
-    Ok((mount, below_root(&inside)))
 }
 
 #[cfg(test)]
@@ -425,6 +365,6 @@ mod tests {
         assert!(check(anyhow::Error::from(Errno::IO).context("file")).is_err());
         assert!(check(anyhow::Error::from(Errno::NAMETOOLONG).context("file")).is_ok());
         assert!(check(HostError::io("directory", Errno::NOENT).into()).is_ok());
-        assert!(on_volume(Path::new("/proc/new")).unwrap().is_none());
+        assert!(writable_name(Path::new("/proc/new")).unwrap().is_none());
     }
 }

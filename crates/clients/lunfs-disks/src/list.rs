@@ -10,13 +10,12 @@ use lunfs_api::transfer::RoleKind;
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::failure::{CouldNotRun, is_reply, refused};
 use lunfs_client::{control, location};
+use lunfs_paths::resolve::{self, Part, Resolved, Target};
+use lunfs_pool::tree;
 use lunfs_rules::vm_files;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
-
-use crate::resolve::{self, Part, Target};
-use crate::tree;
 
 /// Maximum directory depth of a listing. Symlinks are not followed.
 const DEPTH_MAX: usize = 256;
@@ -31,7 +30,7 @@ pub struct Listing {
 
 /// Fetches the description of a disk from its daemon. With `space`, its maps are scanned.
 pub fn describe(path: &Path, space: bool) -> Result<Disk> {
-    let (mount, inside) = resolve::file(path)?;
+    let Resolved { mount, inside } = resolve::file(path)?;
     location::call(&mount, request::Disk { path: inside, space })
 }
 
