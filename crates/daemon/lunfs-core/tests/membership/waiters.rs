@@ -1,4 +1,10 @@
-//! Operations that need a lock of the host in slot 0.
+//! How long an operation waits for a lock whose holder does not answer, and how the wait ends.
+//!
+//! In all tests, the *holder* is the host in slot 0, and the *waiter* is an operation of the host
+//! in slot 1. A test stages the holder's fate by editing its heartbeat. Releasing its liveness lock
+//! stands for the exit of its process. All times are virtual milliseconds.
+
+use std::ops::Range;
 
 use futures_util::future::join;
 use lunfs_core::env::IoError;
@@ -11,52 +17,138 @@ use lunfs_format::{
 use super::fixture::*;
 use crate::support::*;
 
-/// The host in slot 0 hangs with the root's lock and a flock. Returns the host in slot 1 and the
-/// flocked file.
+const HOLDER: u32 = 0;
+const WAITER: u32 = 1;
+/// A third host, which exists only as a heartbeat.
+const CLAIMER: u32 = 2;
+
+/// Mounts both hosts. The holder then hangs with the lock of the root directory and a flock on a
+/// file. Returns the waiter's host and that file.
 async fn with_hung_holder(rig: &Rig) -> (Host, FileId) {
-    let (holder, mut a) = (mount(&rig.env, "holder").await, rig.host().await);
-    let id = while_serving(join(holder.serve(), &mut a.serve), async {
+    let holder = mount(&rig.env, "holder").await;
+    let mut host = rig.host().await;
+    let flocked = while_serving(join(holder.serve(), &mut host.serve), async {
         let id = holder.dirs.create(holder.root(), b"f", file()).await.expect("create").id;
-        flock(&holder, id).await.expect("flock");
-        assert_eq!(flock(&a.volume, id).await.expect_err("locked").kind, Kind::Locked);
+        try_flock(&holder, id).await.expect("flock");
+        assert_eq!(try_flock(&host.volume, id).await.expect_err("locked").kind, Kind::Locked);
         holder.dirs.create(holder.root(), b"g", file()).await.expect("locks the root");
         holder.sync().await.expect("sync");
         id
     })
     .await;
-    (a, id)
+    (host, flocked)
 }
 
-async fn flock(v: &Volume, file: FileId) -> lunfs_core::Result<()> {
-    let (id, call, mode) = (7, LockCall::Flock, RangeMode::Write);
-    let range = RangeRequest { first: 0, last: LOCK_LAST, id, handle: id, pid: 1, call, mode };
-    v.file_locks.lock_range(file, &range, &LockWaiter::new(false)).await
+/// Like `flock(LOCK_EX | LOCK_NB)`.
+async fn try_flock(volume: &Volume, file: FileId) -> lunfs_core::Result<()> {
+    let range = RangeRequest {
+        first: 0,
+        last: LOCK_LAST,
+        id: 7,
+        handle: 7,
+        pid: 1,
+        call: LockCall::Flock,
+        mode: RangeMode::Write,
+    };
+    volume.file_locks.lock_range(file, &range, &LockWaiter::new(false)).await
 }
 
-async fn create(a: &mut Host) -> lunfs_core::Result<()> {
-    while_serving(&mut a.serve, a.volume.dirs.create(a.volume.root(), b"x", file())).await.map(drop)
+/// Creates a file, which needs the lock of the root directory.
+async fn create_in_root(host: &mut Host) -> lunfs_core::Result<()> {
+    let create = host.volume.dirs.create(host.volume.root(), b"x", file());
+    while_serving(&mut host.serve, create).await.map(drop)
 }
+
+fn end_holder_process(rig: &Rig) {
+    rig.env.fence.release_liveness_lock(SlotNo(HOLDER));
+}
+
+/// The offset of an entry of the holder's doorbell, through which other hosts request its locks.
+fn doorbell_offset(rig: &Rig, entry: u32) -> u64 {
+    rig.sb.geometry().doorbell_offset(SlotNo(HOLDER), entry)
+}
+
+/// Writes a pending request for `file` into the doorbell, for this incarnation of the holder.
+fn put_request(rig: &Rig, entry: u32, file: FileId, target_incarnation: Incarnation) {
+    let bell = Doorbell {
+        state: BellState::Rung,
+        target_incarnation,
+        locks: vec![file.addr],
+        ..Doorbell::empty(1)
+    };
+    rig.lun
+        .put(doorbell_offset(rig, entry), &bell.encode(rig.sb.volume, SlotNo(HOLDER), entry)[..]);
+}
+
+/// The entry of the holder's doorbell that a request to the LUN addresses.
+fn doorbell_entry_of(rig: &Rig, request: &Request) -> Option<u32> {
+    (0..DOORBELLS).find(|entry| doorbell_offset(rig, *entry) == request.at)
+}
+
+/// A fate of the holder, and the answer to a flock that conflicts with the holder's.
+struct Conflict {
+    fate: &'static str,
+    stage: fn(&Rig),
+    waits_ms: Range<u64>,
+    is_granted: bool,
+}
+
+const CONFLICTS: [Conflict; 6] = [
+    Conflict { fate: "it seems alive", stage: |_| (), waits_ms: 0..50, is_granted: false },
+    Conflict {
+        fate: "it has exited",
+        stage: end_holder_process,
+        waits_ms: 0..100,
+        is_granted: true,
+    },
+    Conflict {
+        fate: "it has exited, and had a parent process",
+        stage: |rig| {
+            rig.edit(HOLDER, |heartbeat| heartbeat.has_parent = true);
+            end_holder_process(rig);
+        },
+        waits_ms: 400..600,
+        is_granted: true,
+    },
+    Conflict {
+        fate: "it is marked dead, but its process cannot be killed",
+        stage: |rig| {
+            rig.edit(HOLDER, |heartbeat| heartbeat.state = Dead);
+            rig.fence.immortal.set(Some(HOLDER));
+        },
+        waits_ms: 0..50,
+        is_granted: false,
+    },
+    Conflict {
+        fate: "it is marked dead, but another process has locked the write unit of its slot",
+        stage: |rig| {
+            rig.edit(HOLDER, |heartbeat| heartbeat.state = Dead);
+            rig.fence.blocked.set(Some(HOLDER));
+        },
+        waits_ms: 24_000..24_300,
+        is_granted: false,
+    },
+    Conflict {
+        fate: "it has exited, and its slot is damaged",
+        stage: |rig| {
+            end_holder_process(rig);
+            rig.corrupt(HOLDER);
+        },
+        waits_ms: 0..50,
+        is_granted: false,
+    },
+];
 
 #[test]
 fn a_conflict_waits_only_while_a_recovery_of_the_holder_is_in_prospect() {
-    let rows: [(Edit, _, fn(&Rig), _, _); 6] = [
-        (|_| (), false, |_| (), 0..50, false),
-        (|_| (), true, |_| (), 0..100, true),
-        (|h| h.has_parent = true, true, |_| (), 400..600, true),
-        (|h| h.state = Dead, false, |rig| rig.fence.immortal.set(Some(0)), 0..50, false),
-        (|h| h.state = Dead, false, |rig| rig.fence.blocked.set(Some(0)), 24_000..24_300, false),
-        (|_| (), true, |rig| rig.corrupt(0), 0..50, false),
-    ];
-    for (edit, is_gone, obstruct, time, is_granted) in rows {
+    for Conflict { fate, stage, waits_ms, is_granted } in CONFLICTS {
+        println!("the holder: {fate}");
         with_rig(async |rig| {
-            let (a, id) = with_hung_holder(rig).await;
-            rig.edit(0, edit);
-            if is_gone {
-                rig.env.fence.release_liveness_lock(SlotNo(0));
-            }
-            obstruct(rig);
-            let locked = while_serving(a.serve, rig.takes(time, flock(&a.volume, id))).await;
-            assert_eq!(locked.err().map(|e| e.kind), (!is_granted).then_some(Kind::Locked));
+            let (host, flocked) = with_hung_holder(rig).await;
+            stage(rig);
+            let waiter = rig.takes(waits_ms, try_flock(&host.volume, flocked));
+            let refusal = while_serving(host.serve, waiter).await.err().map(|e| e.kind);
+            assert_eq!(refusal, (!is_granted).then_some(Kind::Locked));
         });
     }
 }
@@ -64,11 +156,18 @@ fn a_conflict_waits_only_while_a_recovery_of_the_holder_is_in_prospect() {
 #[test]
 fn a_waiter_fails_after_the_silence_timeout_and_the_next_one_triggers_a_retry() {
     with_rig(async |rig| {
-        let (mut a, _) = with_hung_holder(rig).await;
-        rig.edit(0, |h| (h.state, h.claim_attempts) = (Dead, 6));
-        rig.fence.immortal.set(Some(0));
-        for (time, claims) in [(12_000..12_500, 1), (0..500, 2), (900..1500, 3)] {
-            assert_outcome(rig.takes(time, create(&mut a)).await, Err("it still runs"));
+        let (mut host, _) = with_hung_holder(rig).await;
+        rig.edit(HOLDER, |heartbeat| {
+            heartbeat.state = Dead;
+            heartbeat.claim_attempts = 6;
+        });
+        rig.fence.immortal.set(Some(HOLDER));
+        // Three waiters in turn. Each causes one more claim, whose fence fails.
+        for (waits_ms, claims) in [(12_000..12_500, 1), (0..500, 2), (900..1500, 3)] {
+            assert_outcome(
+                rig.takes(waits_ms, create_in_root(&mut host)).await,
+                Err("it still runs"),
+            );
             assert_eq!(logged("claim"), claims);
         }
     });
@@ -77,57 +176,69 @@ fn a_waiter_fails_after_the_silence_timeout_and_the_next_one_triggers_a_retry() 
 #[test]
 fn a_waiter_fails_once_a_live_claimer_has_missed_two_deadlines() {
     with_rig(async |rig| {
-        let (mut a, _) = with_hung_holder(rig).await;
-        rig.edit(0, |h| claim_by(h, 2));
-        rig.hung(2, |_| ());
+        let (mut host, _) = with_hung_holder(rig).await;
+        rig.edit(HOLDER, |heartbeat| claim_by(heartbeat, CLAIMER));
+        rig.hung(CLAIMER, |_| ());
         let waiter = async {
-            rig.serve(&mut a, 118_000).await.expect("healthy");
-            rig.takes(2000..4000, create(&mut a)).await
+            // The waiter starts shortly before the claimer misses its second deadline.
+            rig.serve(&mut host, 118_000).await.expect("healthy");
+            rig.takes(2000..4000, create_in_root(&mut host)).await
         };
-        assert_outcome(while_serving(rig.keep_alive(2), waiter).await, Err("is not finishing"));
+        assert_outcome(
+            while_serving(rig.keep_alive(CLAIMER), waiter).await,
+            Err("is not finishing"),
+        );
     });
 }
 
 #[test]
 fn a_waiter_fails_once_damage_or_a_claim_cycle_has_lasted_for_the_silence_timeout() {
     with_rig(async |rig| {
-        let (mut a, _) = with_hung_holder(rig).await;
-        let intact = rig.lun.get(rig.offset(0), SECTOR);
-        rig.corrupt(0);
-        rig.serve_until(&mut a, 0..2000, || logged("slot_damaged") == 1).await;
-        let refused = rig.takes(11_900..12_500, create(&mut a)).await;
+        let (mut host, _) = with_hung_holder(rig).await;
+
+        // The holder's slot is damaged.
+        let intact = rig.lun.get(rig.offset(HOLDER), SECTOR);
+        rig.corrupt(HOLDER);
+        rig.serve_until(&mut host, 0..2000, || logged("slot_damaged") == 1).await;
+        let refused = rig.takes(11_900..12_500, create_in_root(&mut host)).await;
         assert_eq!(refused.expect_err("damaged").kind, Kind::Corrupt);
-        rig.lun.put(rig.offset(0), &intact);
-        rig.edit(0, |h| claim_by(h, 2));
-        rig.crashed(2, |h| claim_by(h, 0));
-        assert_outcome(rig.takes(12_000..14_000, create(&mut a)).await, Err("each other"));
-        assert_eq!((logged("slot_damaged"), logged("claimed_in_a_circle")), (1, 2));
+        rig.lun.put(rig.offset(HOLDER), &intact);
+
+        // The holder and the claimer have claimed each other.
+        rig.edit(HOLDER, |heartbeat| claim_by(heartbeat, CLAIMER));
+        rig.crashed(CLAIMER, |heartbeat| claim_by(heartbeat, HOLDER));
+        assert_outcome(
+            rig.takes(12_000..14_000, create_in_root(&mut host)).await,
+            Err("each other"),
+        );
+        assert_eq!(logged("slot_damaged"), 1);
+        assert_eq!(logged("claimed_in_a_circle"), 2);
     });
 }
 
 #[test]
 fn a_request_takes_the_next_doorbell_entry_that_is_stale_or_unused_and_writable() {
     with_rig(async |rig| {
-        let (mut a, _) = with_hung_holder(rig).await;
-        let at = |entry| rig.sb.geometry().doorbell_offset(SlotNo(0), entry);
+        let (mut host, _) = with_hung_holder(rig).await;
+        // Entries 0 and 4 are stale: they address another incarnation. Entry 2 is damaged, and all
+        // others hold pending requests.
         for entry in 0..DOORBELLS {
-            let bell = Doorbell {
-                state: BellState::Rung,
-                target_incarnation: Incarnation(if [0, 4].contains(&entry) { 9 } else { 1 }),
-                locks: vec![a.volume.root().addr],
-                ..Doorbell::empty(1)
-            };
-            rig.lun.put(at(entry), &bell.encode(rig.sb.volume, SlotNo(0), entry)[..]);
+            let target = Incarnation(if [0, 4].contains(&entry) { 9 } else { 1 });
+            put_request(rig, entry, host.volume.root(), target);
         }
-        rig.lun.put(at(2), &[0xEE; SECTOR]);
-        // The write unit of a dead host holds no heartbeat that matters.
-        rig.env.fence.release_liveness_lock(SlotNo(0));
-        rig.inject(Op::CompareAndWrite, at(4), Fault::StrayUnit);
+        rig.lun.put(doorbell_offset(rig, 2), &[0xEE; SECTOR]);
+        // The write to entry 4 is refused. The write unit of a dead host holds no heartbeat that
+        // matters, so the waiter may go on to the next entry.
+        end_holder_process(rig);
+        rig.inject(Op::CompareAndWrite, doorbell_offset(rig, 4), Fault::StrayUnit);
         rig.lun.start_log();
-        rig.takes(0..100, create(&mut a)).await.expect("the holder is recovered at once");
-        let writes = rig.submitted().into_iter().filter(|r| r.op == Op::CompareAndWrite);
-        let rung: Vec<_> = writes.filter_map(|r| (0..DOORBELLS).find(|e| at(*e) == r.at)).collect();
-        assert_eq!(rung, [4, 0]);
+        rig.takes(0..100, create_in_root(&mut host))
+            .await
+            .expect("the holder is recovered at once");
+        let writes =
+            rig.submitted().into_iter().filter(|request| request.op == Op::CompareAndWrite);
+        let tried: Vec<_> = writes.filter_map(|write| doorbell_entry_of(rig, &write)).collect();
+        assert_eq!(tried, [4, 0]);
     });
 }
 
@@ -135,13 +246,15 @@ fn a_request_takes_the_next_doorbell_entry_that_is_stale_or_unused_and_writable(
 fn a_self_fence_during_replay_keeps_the_claim_and_reaches_the_waiter_with_its_first_reason() {
     for write_fails in [true, false] {
         with_rig(async |rig| {
-            let (Host { volume: a, serve }, id) = with_hung_holder(rig).await;
-            rig.env.fence.release_liveness_lock(SlotNo(0));
-            rig.inject(Op::Write, a.root().addr.plus(1).offset(), Fault::Hold);
-            let mut waiter = Box::pin(flock(&a, id));
+            let (Host { volume, serve }, flocked) = with_hung_holder(rig).await;
+            end_holder_process(rig);
+            // The waiter replays the holder's journal, and stalls at the root's inode.
+            rig.inject(Op::Write, volume.root().addr.plus(1).offset(), Fault::Hold);
+            let mut waiter = Box::pin(try_flock(&volume, flocked));
             let [write] = while_serving(&mut waiter, rig.lun.wait_held()).await;
             while_serving(&mut waiter, sleep(&rig.env, 100)).await;
-            rig.edit(1, |h| claim_by(h, 2));
+            // The waiter's own host is claimed meanwhile, and fences itself.
+            rig.edit(WAITER, |heartbeat| claim_by(heartbeat, CLAIMER));
             let stopped = serve.await;
             if write_fails {
                 rig.lun.fail(&write, IoError::Failed("bad block".into()));
@@ -149,7 +262,8 @@ fn a_self_fence_during_replay_keeps_the_claim_and_reaches_the_waiter_with_its_fi
                 rig.lun.release(&write);
             }
             assert_outcome(waiter.await, Err("was claimed by"));
-            assert_eq!((a.stopped(), rig.get(0).claimer), (Some(stopped), Some(a.me())));
+            assert_eq!(volume.stopped(), Some(stopped));
+            assert_eq!(rig.get(HOLDER).claimer, Some(volume.me()));
         });
     }
 }
@@ -157,15 +271,15 @@ fn a_self_fence_during_replay_keeps_the_claim_and_reaches_the_waiter_with_its_fi
 #[test]
 fn a_waiter_polls_the_slot_of_the_holder_at_a_limited_rate_and_reports_read_errors() {
     with_rig(async |rig| {
-        let (mut a, _) = with_hung_holder(rig).await;
-        let mut waiter = Box::pin(create(&mut a));
+        let (mut host, _) = with_hung_holder(rig).await;
+        let mut waiter = Box::pin(create_in_root(&mut host));
         rig.lun.start_log();
         while_serving(&mut waiter, sleep(&rig.env, 3000)).await;
-        let at = rig.offset(0);
-        let is_poll = move |r: &Request| r.at == at && r.len == SECTOR;
+        let slot_offset = rig.offset(HOLDER);
+        let is_poll = move |request: &Request| request.at == slot_offset && request.len == SECTOR;
         let polls = rig.submitted().into_iter().filter(is_poll).count();
         assert!((8..=21).contains(&polls), "{polls}");
-        rig.lun.set_rule(move |r| is_poll(r).then_some(Fault::Fail));
+        rig.lun.set_rule(move |request| is_poll(request).then_some(Fault::Fail));
         assert_outcome(rig.takes(0..1000, waiter).await, Err("injected fault"));
     });
 }
@@ -174,58 +288,58 @@ fn a_waiter_polls_the_slot_of_the_holder_at_a_limited_rate_and_reports_read_erro
 fn a_read_that_began_before_the_recovery_of_the_holder_is_repeated() {
     with_rig(async |rig| {
         rig.crash_with_file().await;
-        let mut a = rig.host().await;
-        let (v, root) = (a.volume.clone(), a.volume.root());
-        rig.lun.once(Fault::HoldCompletion, move |r| r.covers(root.addr.offset()));
-        let mut reader = v.files.getattr(root);
+        let mut host = rig.host().await;
+        let volume = host.volume.clone();
+        let root = volume.root();
+        // The LUN reads the root before the replay changes it, but answers only afterwards.
+        rig.lun.once(Fault::HoldCompletion, move |request| request.covers(root.addr.offset()));
+        let mut reader = volume.files.getattr(root);
         let [read] = while_serving(&mut reader, rig.lun.wait_held()).await;
-        rig.serve_until(&mut a, 0..2000, || logged("recovered") == 1).await;
+        rig.serve_until(&mut host, 0..2000, || logged("recovered") == 1).await;
         rig.lun.release(&read);
         let seen = reader.await.expect("getattr");
-        assert_eq!(seen.mtime, v.files.getattr(root).await.expect("getattr").mtime);
+        assert_eq!(seen.mtime, volume.files.getattr(root).await.expect("getattr").mtime);
     });
 }
 
 #[test]
 fn a_reader_polls_a_requested_lock_often_at_first_and_then_at_a_limited_rate() {
     with_rig(async |rig| {
-        let (a, _) = with_hung_holder(rig).await;
-        let root = a.volume.root();
-        let mut reader = a.volume.files.getattr(root);
+        let (host, _) = with_hung_holder(rig).await;
+        let root = host.volume.root();
+        let mut reader = host.volume.files.getattr(root);
+        // The polls in the first 25 ms, and in the next 300 ms.
         for (ms, expected) in [(25, 6..=10), (300, 15..=27)] {
             rig.lun.start_log();
             while_serving(&mut reader, sleep(&rig.env, ms)).await;
-            let polls = rig.submitted().iter().filter(|r| r.covers(root.addr.offset())).count();
+            let polls =
+                rig.submitted().iter().filter(|request| request.covers(root.addr.offset())).count();
             assert!(expected.contains(&polls), "{polls} polls in {ms} ms");
         }
     });
 }
 
-/// The slot may have a new host by then, whose pending request the entry would replace.
+/// The holder's slot may have a new host by the end of the recovery. A late request would overwrite
+/// a pending request to that host.
 #[test]
 fn a_reader_sends_no_request_to_a_holder_that_it_has_recovered() {
     with_rig(async |rig| {
-        let (a, _) = with_hung_holder(rig).await;
-        let at = |entry| rig.sb.geometry().doorbell_offset(SlotNo(0), entry);
-        let root = a.volume.root();
-        let fill = move |rig: &Rig, target| {
-            for entry in 0..DOORBELLS {
-                let (state, target_incarnation) = (BellState::Rung, Incarnation(target));
-                let locks = vec![root.addr];
-                let bell = Doorbell { state, target_incarnation, locks, ..Doorbell::empty(1) };
-                let at = rig.sb.geometry().doorbell_offset(SlotNo(0), entry);
-                rig.lun.put(at, &bell.encode(rig.sb.volume, SlotNo(0), entry)[..]);
-            }
+        let (host, _) = with_hung_holder(rig).await;
+        let root = host.volume.root();
+        let fill_doorbell = move |rig: &Rig, target| {
+            (0..DOORBELLS).for_each(|entry| put_request(rig, entry, root, target));
         };
-        fill(rig, 1);
-        rig.on_write(0, Free, move |rig| {
-            fill(rig, 2);
+        // The reader finds no free entry. Once the slot is freed, all entries look stale to it.
+        fill_doorbell(rig, Incarnation(1));
+        rig.on_write(HOLDER, Free, move |rig| {
+            fill_doorbell(rig, Incarnation(2));
             None
         });
-        rig.env.fence.release_liveness_lock(SlotNo(0));
+        end_holder_process(rig);
         rig.lun.start_log();
-        a.volume.files.getattr(root).await.expect("getattr");
-        let is_request = |r: &Request| r.op != Op::Read && (0..DOORBELLS).any(|e| at(e) == r.at);
+        host.volume.files.getattr(root).await.expect("getattr");
+        let is_request =
+            |request: &Request| request.op != Op::Read && doorbell_entry_of(rig, request).is_some();
         assert_eq!(logged("recovered"), 1);
         assert!(!rig.submitted().iter().any(is_request));
     });
