@@ -41,23 +41,15 @@ fn refusal<T>(result: Result<T>) -> Option<Condition> {
 /// Runs a scenario while the host `a` is served. The scenario serves the host `b`, which hangs
 /// afterwards.
 fn beside_a_host_that_hangs(scenario: impl AsyncFnOnce(&Env, &MemoryLun, [&Rc<Volume>; 2])) {
-    with_volume(async |env, lun| {
+    on_volume(DEFAULT_SIZE, async |env, lun| {
         let (a, b) = (&mount(env, "a").await, &mount(env, "b").await);
         served(&[a], scenario(env, lun, [a, b])).await;
     });
 }
 
-fn with_volume(scenario: impl AsyncFnOnce(&Env, &MemoryLun)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        scenario(&env, &lun).await;
-    });
-}
-
 #[test]
 fn anchoring_keeps_the_data_and_shows_no_bytes_of_a_deleted_file() {
-    with_volume(async |env, _| {
+    on_volume(DEFAULT_SIZE, async |env, _| {
         let a = mount(env, "a").await;
         then_unmount(&a, async {
             let old = disk(&a, "old", 2 * SIZE).await;
@@ -84,7 +76,7 @@ fn anchoring_keeps_the_data_and_shows_no_bytes_of_a_deleted_file() {
 
 #[test]
 fn only_a_disk_of_one_layer_and_whole_extents_is_anchored() {
-    with_volume(async |env, _| {
+    on_volume(DEFAULT_SIZE, async |env, _| {
         let a = mount(env, "a").await;
         then_unmount(&a, async {
             let (odd, id) = (disk(&a, "odd", SIZE + 4096).await, disk(&a, "d", SIZE).await);
@@ -155,7 +147,7 @@ fn no_request_waits_for_a_hung_host_that_holds_the_locks_and_each_is_one_command
 #[test]
 fn a_self_fence_ends_the_direct_requests_and_flushes_of_a_guest_thread() {
     for has_written in [false, true] {
-        with_volume(async |env, _| {
+        on_volume(DEFAULT_SIZE, async |env, _| {
             let a = mount(env, "a").await;
             let (export, write) = served(&[&a], async {
                 let id = anchored(&a).await;
@@ -262,7 +254,7 @@ fn crash_at_each_write(
     let limits = WriteBackLimits { pending: 8, per_transaction: 1, commit_each: true };
     for writes in 0.. {
         let is_done = Cell::new(false);
-        with_volume(async |env, lun| {
+        on_volume(DEFAULT_SIZE, async |env, lun| {
             let a = mount(env, "a").await;
             let id = served(&[&a], async {
                 let id = disk(&a, "d", SIZE).await;
@@ -322,7 +314,7 @@ fn a_power_loss_while_an_anchor_is_set_or_removed_keeps_the_contents() {
 #[test]
 fn a_guest_resumes_on_an_anchored_disk_unless_its_log_would_be_replayed_there() {
     for was_anchored in [true, false] {
-        with_volume(async |env, _| {
+        on_volume(DEFAULT_SIZE, async |env, _| {
             let (a, on) = (mount(env, "a").await, machine(1));
             let (id, export) = served(&[&a], async {
                 let id = if was_anchored { anchored(&a).await } else { disk(&a, "d", SIZE).await };
@@ -353,7 +345,7 @@ fn a_guest_resumes_on_an_anchored_disk_unless_its_log_would_be_replayed_there() 
 fn no_late_write_of_a_dead_daemon_replaces_a_later_one_of_its_machine() {
     // The guest resumes, is killed and started again, or runs in another PID namespace.
     for processes in [[Some(1); 2], [Some(1), Some(2)], [None; 2]] {
-        with_volume(async |env, lun| {
+        on_volume(DEFAULT_SIZE, async |env, lun| {
             let other = mount(env, "b").await;
             served(&[&other], write_after_a_dead_daemon(env, lun, &other, processes)).await;
         });

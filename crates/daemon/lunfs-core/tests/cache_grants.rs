@@ -64,42 +64,35 @@ fn holds(v: &Volume, id: FileId) -> bool {
 }
 
 fn on_one_host(scenario: impl AsyncFnOnce(&Env, &Rc<Volume>)) {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, scenario(&env, &a)).await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
+        then_unmount(&a, scenario(env, &a)).await;
     });
 }
 
 #[test]
 fn a_lock_is_released_only_after_its_grant_is_revoked() {
     for (delay, is_neighbour_released) in [(5, true), (500, false)] {
-        let World { env, time, .. } = world();
-        block_on(&time, async {
-            mkfs(&env).await;
-            on_two_hosts(&env, async |a, b| {
-                let kernel = Kernel::of(&env, a, delay);
-                let (dir, near) = (mkdir(a, "dir").await, mkdir(a, "near").await);
-                assert!(kernel.take(a, dir) && kernel.take(a, near));
-                let watch = async {
-                    while holds(a, dir) {
-                        kernel.take(a, dir);
-                        sleep(&env, 1).await;
-                    }
-                };
-                join(watch, b.dirs.create(dir, b"f", file())).await.1.expect("create");
-                assert!(!kernel.has_grant(dir));
-                assert_eq!([holds(a, near), kernel.has_grant(near)], [!is_neighbour_released; 2]);
-
-                for (pause, is_granted) in [(0, false), (2000, true)] {
-                    sleep(&env, pause).await;
-                    let name = [b'a' + u8::from(is_granted)];
-                    a.dirs.create(dir, &name, file()).await.expect("create");
-                    assert_eq!(kernel.take(a, dir), is_granted, "another host may want it again");
+        on_shared_volume(DEFAULT_SIZE, async |env, _, a, b| {
+            let kernel = Kernel::of(env, a, delay);
+            let (dir, near) = (mkdir(a, "dir").await, mkdir(a, "near").await);
+            assert!(kernel.take(a, dir) && kernel.take(a, near));
+            let watch = async {
+                while holds(a, dir) {
+                    kernel.take(a, dir);
+                    sleep(env, 1).await;
                 }
-            })
-            .await;
+            };
+            join(watch, b.dirs.create(dir, b"f", file())).await.1.expect("create");
+            assert!(!kernel.has_grant(dir));
+            assert_eq!([holds(a, near), kernel.has_grant(near)], [!is_neighbour_released; 2]);
+
+            for (pause, is_granted) in [(0, false), (2000, true)] {
+                sleep(env, pause).await;
+                let name = [b'a' + u8::from(is_granted)];
+                a.dirs.create(dir, &name, file()).await.expect("create");
+                assert_eq!(kernel.take(a, dir), is_granted, "another host may want it again");
+            }
         });
     }
 }
@@ -139,16 +132,14 @@ fn a_name_is_granted_only_if_its_lock_was_held_since_the_lookup_began() {
 
 #[test]
 fn grants_expire_before_the_lease() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
         let dir = served(&[&a], mkdir(&a, "dir")).await;
         assert!(a.inodes.may_cache(dir));
         while a.inodes.may_cache(dir) {
-            sleep(&env, 1).await;
+            sleep(env, 1).await;
         }
-        sleep(&env, 2490).await;
+        sleep(env, 2490).await;
         assert!(!a.is_lease_expired());
     });
 }

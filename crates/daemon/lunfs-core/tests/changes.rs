@@ -40,118 +40,98 @@ fn change(at: u64, len: u64, has_data: bool) -> Change {
 
 #[test]
 fn changes_since_a_snapshot_are_reported_per_block() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 64 * MIB).await;
-            put(a, d, 0, &pattern(3 * MIB as usize, 1)).await;
-            a.disks.snapshot(d, b"one").await.expect("snapshot");
-            assert_eq!(changes(a, (d, "one"), now(d)).await, []);
-            put(a, d, 5000, b"x").await;
-            put(a, d, 40 * MIB - 1, b"yz").await;
-            a.data.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
-            // Punching an existing hole is not a change.
-            a.data.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
-            let first = [
-                change(BLOCK_SIZE, BLOCK_SIZE, true),
-                change(MIB, MIB, false),
-                change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, true),
-            ];
-            assert_eq!(changes(a, (d, "one"), now(d)).await, first, "written a moment ago");
-            a.disks.snapshot(d, b"two").await.expect("snapshot");
-            put(a, d, 8 * MIB, b"later").await;
-            let two = DiskVersion { disk: d, snapshot: Some(b"two") };
-            assert_eq!(changes(b, (d, "one"), two).await, first, "from the other host");
-            assert_eq!(changes(b, (d, "two"), now(d)).await, [change(8 * MIB, BLOCK_SIZE, true)]);
-            // In reverse, newly written ranges are reported as holes.
-            let one = DiskVersion { disk: d, snapshot: Some(b"one") };
-            let back = [
-                change(BLOCK_SIZE, BLOCK_SIZE, true),
-                change(MIB, MIB, true),
-                change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, false),
-            ];
-            assert_eq!(changes(a, (d, "two"), one).await, back);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let d = disk(a, "d", 64 * MIB).await;
+        put(a, d, 0, &pattern(3 * MIB as usize, 1)).await;
+        a.disks.snapshot(d, b"one").await.expect("snapshot");
+        assert_eq!(changes(a, (d, "one"), now(d)).await, []);
+        put(a, d, 5000, b"x").await;
+        put(a, d, 40 * MIB - 1, b"yz").await;
+        a.data.fallocate(d, MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
+        // Punching an existing hole is not a change.
+        a.data.fallocate(d, 50 * MIB, MIB, Fallocate::PunchHole).await.expect("fallocate");
+        let first = [
+            change(BLOCK_SIZE, BLOCK_SIZE, true),
+            change(MIB, MIB, false),
+            change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, true),
+        ];
+        assert_eq!(changes(a, (d, "one"), now(d)).await, first, "written a moment ago");
+        a.disks.snapshot(d, b"two").await.expect("snapshot");
+        put(a, d, 8 * MIB, b"later").await;
+        let two = DiskVersion { disk: d, snapshot: Some(b"two") };
+        assert_eq!(changes(b, (d, "one"), two).await, first, "from the other host");
+        assert_eq!(changes(b, (d, "two"), now(d)).await, [change(8 * MIB, BLOCK_SIZE, true)]);
+        // In reverse, newly written ranges are reported as holes.
+        let one = DiskVersion { disk: d, snapshot: Some(b"one") };
+        let back = [
+            change(BLOCK_SIZE, BLOCK_SIZE, true),
+            change(MIB, MIB, true),
+            change(40 * MIB - BLOCK_SIZE, 2 * BLOCK_SIZE, false),
+        ];
+        assert_eq!(changes(a, (d, "two"), one).await, back);
     });
 }
 
 #[test]
 fn truncated_and_added_ranges_are_reported() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let d = disk(a, "d", 4 * MIB).await;
-            put(a, d, 2 * MIB, &pattern(MIB as usize, 1)).await;
-            a.disks.snapshot(d, b"s").await.expect("snapshot");
-            resize(a, d, 2 * MIB + BLOCK_SIZE + 5).await;
-            assert_eq!(changes(a, (d, "s"), now(d)).await, [], "the remainder is unchanged");
-            resize(a, d, 4 * MIB).await;
-            let cut = [change(2 * MIB + BLOCK_SIZE, MIB - BLOCK_SIZE, false)];
-            let found = changes(a, (d, "s"), now(d)).await;
-            // The block at the truncation point may combine both layers.
-            let end = found.last().map(|last| last.at + last.len);
-            assert_eq!((found[0].at, end), (cut[0].at, Some(3 * MIB)), "{found:?}");
-            resize(a, d, 1 << 40).await;
-            let found = changes(a, (d, "s"), now(d)).await;
-            assert_eq!(found.last(), Some(&change(4 * MIB, (1 << 40) - 4 * MIB, false)));
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, _| {
+        let d = disk(a, "d", 4 * MIB).await;
+        put(a, d, 2 * MIB, &pattern(MIB as usize, 1)).await;
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        resize(a, d, 2 * MIB + BLOCK_SIZE + 5).await;
+        assert_eq!(changes(a, (d, "s"), now(d)).await, [], "the remainder is unchanged");
+        resize(a, d, 4 * MIB).await;
+        let cut = [change(2 * MIB + BLOCK_SIZE, MIB - BLOCK_SIZE, false)];
+        let found = changes(a, (d, "s"), now(d)).await;
+        // The block at the truncation point may combine both layers.
+        let end = found.last().map(|last| last.at + last.len);
+        assert_eq!((found[0].at, end), (cut[0].at, Some(3 * MIB)), "{found:?}");
+        resize(a, d, 1 << 40).await;
+        let found = changes(a, (d, "s"), now(d)).await;
+        assert_eq!(found.last(), Some(&change(4 * MIB, (1 << 40) - 4 * MIB, false)));
     });
 }
 
 #[test]
 fn a_clone_differs_from_its_origin_by_the_writes_of_both() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 4 * MIB).await;
-            put(a, d, 0, &pattern(4 * MIB as usize, 1)).await;
-            a.disks.snapshot(d, b"base").await.expect("snapshot");
-            let c = b
-                .disks
-                .clone_disk(DiskVersion::snapshot(d, b"base"), b.root(), b"c", file())
-                .await
-                .expect("clone_disk")
-                .id;
-            put(a, d, 0, b"mine").await;
-            a.disks.snapshot(d, b"mine").await.expect("snapshot");
-            put(b, c, 2 * MIB, b"yours").await;
-            assert_eq!(changes(b, (d, "base"), now(c)).await, [change(2 * MIB, BLOCK_SIZE, true)]);
-            let both = [change(0, BLOCK_SIZE, true), change(2 * MIB, BLOCK_SIZE, true)];
-            assert_eq!(changes(b, (d, "mine"), now(c)).await, both);
-            let other = disk(a, "other", MIB).await;
-            let all = changes(a, (d, "base"), now(other)).await;
-            assert_eq!(all, [change(0, MIB, false)], "nothing of it is the same");
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let d = disk(a, "d", 4 * MIB).await;
+        put(a, d, 0, &pattern(4 * MIB as usize, 1)).await;
+        a.disks.snapshot(d, b"base").await.expect("snapshot");
+        let c = b
+            .disks
+            .clone_disk(DiskVersion::snapshot(d, b"base"), b.root(), b"c", file())
+            .await
+            .expect("clone_disk")
+            .id;
+        put(a, d, 0, b"mine").await;
+        a.disks.snapshot(d, b"mine").await.expect("snapshot");
+        put(b, c, 2 * MIB, b"yours").await;
+        assert_eq!(changes(b, (d, "base"), now(c)).await, [change(2 * MIB, BLOCK_SIZE, true)]);
+        let both = [change(0, BLOCK_SIZE, true), change(2 * MIB, BLOCK_SIZE, true)];
+        assert_eq!(changes(b, (d, "mine"), now(c)).await, both);
+        let other = disk(a, "other", MIB).await;
+        let all = changes(a, (d, "base"), now(other)).await;
+        assert_eq!(all, [change(0, MIB, false)], "nothing of it is the same");
     });
 }
 
 #[test]
 fn invalid_comparisons_are_refused() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", MIB).await;
-            a.disks.snapshot(d, b"s").await.expect("snapshot");
-            a.files.open(d, Access::Write).await.expect("open");
-            put(a, d, 0, b"mine").await;
-            let kind = async |v: &Volume, since: &[u8], moment| {
-                v.disks.changes((d, since), moment, 0).await.expect_err("it is refused").kind
-            };
-            assert_eq!(kind(a, b"gone", now(d)).await, Kind::NotFound);
-            assert_eq!(kind(b, b"s", now(d)).await, Kind::Busy, "in use on another host");
-            let plain = a.dirs.create(a.root(), b"plain", file()).await.expect("create").id;
-            put(a, plain, 0, &pattern(10_000, 1)).await;
-            assert_eq!(kind(a, b"s", now(plain)).await, Kind::Invalid);
-            a.files.close(d, Access::Write);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let d = disk(a, "d", MIB).await;
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        a.files.open(d, Access::Write).await.expect("open");
+        put(a, d, 0, b"mine").await;
+        let kind = async |v: &Volume, since: &[u8], moment| {
+            v.disks.changes((d, since), moment, 0).await.expect_err("it is refused").kind
+        };
+        assert_eq!(kind(a, b"gone", now(d)).await, Kind::NotFound);
+        assert_eq!(kind(b, b"s", now(d)).await, Kind::Busy, "in use on another host");
+        let plain = a.dirs.create(a.root(), b"plain", file()).await.expect("create").id;
+        put(a, plain, 0, &pattern(10_000, 1)).await;
+        assert_eq!(kind(a, b"s", now(plain)).await, Kind::Invalid);
+        a.files.close(d, Access::Write);
     });
 }
 

@@ -15,11 +15,9 @@ use lunfs_format::{Heartbeat, HeartbeatState, Holder, Incarnation, SECTOR, Sizes
 /// one first.
 #[test]
 fn a_claimer_self_fences_when_replay_exceeds_its_deadline() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { b, victim, .. } = crash(&env).await;
-        break_block(&lun, victim.addr.plus(1), Fault::Hang);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { b, victim, .. } = crash(env).await;
+        break_block(lun, victim.addr.plus(1), Fault::Hang);
         let began = env.clock.now();
         let stopped = b.serve.await;
         let b = b.volume;
@@ -44,11 +42,9 @@ fn a_block_whose_writes_hang_fences_only_the_first_claimer() {
 }
 
 fn only_first_claimer_self_fences(fault: Fault) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, b, c, own, victim } = crash(&env).await;
-        break_block(&lun, victim.addr.plus(1), fault);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, b, c, own, victim } = crash(env).await;
+        break_block(lun, victim.addr.plus(1), fault);
         let stopped = b.serve.await;
         assert!(fence_reason(stopped).contains("replay of slot 0 failed"));
         env.fence.release_liveness_lock(b.volume.slot());
@@ -56,18 +52,18 @@ fn only_first_claimer_self_fences(fault: Fault) {
         let (c, mut serving) = (c.volume, c.serve);
         let d = while_serving(&mut serving, async {
             while c.counters().claims_kept == 0 {
-                sleep(&env, 100).await;
+                sleep(env, 100).await;
             }
-            sleep(&env, 100_000).await;
+            sleep(env, 100_000).await;
             assert_eq!((c.counters().claims_kept, c.counters().claims_handed_back), (1, 0));
             c.data.write(own, 0, pattern(10_000, 1)).await.expect("the host still works");
             c.data.fsync(own).await.expect("the host still works");
-            mount(&env, "d").await
+            mount(env, "d").await
         })
         .await;
         // A live host does not lose a kept claim, and does not free its own slot on unmount.
         let scenario = async {
-            sleep(&env, 100_000).await;
+            sleep(env, 100_000).await;
             assert_eq!(d.counters().takeovers + d.counters().claims_after_claimer, 0);
             let left = c.unmount().await.expect_err("its writes may land");
             assert!(left.what.contains("may still land"), "{left}");
@@ -85,7 +81,7 @@ fn only_first_claimer_self_fences(fault: Fault) {
             d.unmount().await.expect("unmount");
         };
         assert_eq!(join(serving_d, scenario).await.0, StopReason::Unmounted);
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -94,12 +90,11 @@ fn only_first_claimer_self_fences(fault: Fault) {
 /// host replayed the same journal with that write still outstanding.
 #[test]
 fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
+    on_lun(DEFAULT_SIZE, async |env, lun| {
         // Too few groups to reserve one for journals.
         let sizes = Sizes { group_blocks: Some(4096), ..Sizes::default() };
-        mkfs_with(&env, sizes).await;
-        let Crash { a, b, c, victim, .. } = crash_after(&env, async |a, c, (victim, own)| {
+        mkfs_with(env, sizes).await;
+        let Crash { a, b, c, victim, .. } = crash_after(env, async |a, c, (victim, own)| {
             a.sync().await.expect("sync");
             let all = 1 << 40;
             c.files
@@ -118,7 +113,7 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
         .await;
         let c = c.volume;
         env.fence.release_liveness_lock(c.slot());
-        break_block(&lun, victim.addr.plus(1), Fault::Fail);
+        break_block(lun, victim.addr.plus(1), Fault::Fail);
         assert!(fence_reason(b.serve.await).contains("replay of slot 0 failed"));
         env.fence.release_liveness_lock(b.volume.slot());
         drop((a, b.volume, c));
@@ -129,7 +124,7 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
         let refused = Volume::mount(env.clone(), options).await.map(drop);
         let refused = refused.expect_err("it keeps a claim");
         assert!(refused.what.contains("may still land"), "{refused}");
-        let sb = lunfs_core::read_superblock(&env).await.expect("read_superblock");
+        let sb = lunfs_core::read_superblock(env).await.expect("read_superblock");
         let sector = lun.get(sb.geometry().slot_offset(SlotNo(3)), SECTOR);
         let own = Heartbeat::decode(&sector, sb.volume, SlotNo(3)).expect("a heartbeat");
         assert_eq!((own.name.as_str(), own.state), ("d", HeartbeatState::Joining));
@@ -140,10 +135,8 @@ fn a_joiner_that_keeps_a_claim_does_not_free_its_slot() {
 /// machine id.
 #[test]
 fn a_free_liveness_lock_proves_nothing_about_another_boot() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, sb) = (SlotNo(1), a.superblock());
         let at = sb.geometry().slot_offset(slot);
         // A host on the clone joined at the same time.
@@ -157,7 +150,7 @@ fn a_free_liveness_lock_proves_nothing_about_another_boot() {
             for _ in 0..60 {
                 elsewhere.counter += 1;
                 lun.put(at, &elsewhere.encode(sb.volume)[..]);
-                sleep(&env, 1_000).await;
+                sleep(env, 1_000).await;
                 assert_eq!(lun.get(at, SECTOR), elsewhere.encode(sb.volume)[..]);
             }
         })
@@ -170,10 +163,8 @@ fn a_free_liveness_lock_proves_nothing_about_another_boot() {
 /// which this host could then never recover.
 #[test]
 fn write_back_during_unmount_does_not_block_recovery() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { c, own, .. } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { c, own, .. } = crash(env).await;
         let (c, mut serve) = (c.volume, c.serve);
         let leaves = async {
             c.data.write(own, 0, pattern(5000, 1)).await.expect("write");
@@ -184,7 +175,7 @@ fn write_back_during_unmount_does_not_block_recovery() {
             });
             c.unmount().await
         };
-        let recovers = within(&env, 10_000, wait_for_takeovers(&env, &c, 1));
+        let recovers = within(env, 10_000, wait_for_takeovers(env, &c, 1));
         let both = select(Box::pin(leaves), Box::pin(recovers));
         let first = while_serving(&mut serve, both).await;
         assert!(matches!(first, Either::Right(_)), "the unmount did not wait");
@@ -220,10 +211,8 @@ fn a_claim_is_handed_back_when_fencing_fails() {
 /// then overwrote newer data.
 #[test]
 fn a_waiting_task_does_not_resume_a_kept_claim() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { b, c, victim, .. } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { b, c, victim, .. } = crash(env).await;
         let late =
             Fault::Late { error: Duration::from_millis(200), landing: Duration::from_secs(30) };
         let (times, inode) = (Cell::new(0), victim.addr.plus(1).offset());
@@ -243,13 +232,13 @@ fn a_waiting_task_does_not_resume_a_kept_claim() {
         let for_the_root = Box::pin(one.dirs.create(root, b"x", file()));
         // Arrives while the replay write is in flight and finds its own host's claim.
         let for_the_file = Box::pin(async {
-            wait_for_takeovers(&env, one, 1).await;
-            sleep(&env, 100).await;
+            wait_for_takeovers(env, one, 1).await;
+            sleep(env, 100).await;
             one.data.write(victim, 0, pattern(100, 1)).await
         });
         let waiters = join(
-            select(for_the_root, Box::pin(sleep(&env, 20_000))),
-            select(for_the_file, Box::pin(sleep(&env, 20_000))),
+            select(for_the_root, Box::pin(sleep(env, 20_000))),
+            select(for_the_file, Box::pin(sleep(env, 20_000))),
         );
         while_serving(c.serve, waiters).await;
         assert_eq!((one.counters().claims_kept, one.counters().takeovers), (1, 1), "only of b");
@@ -260,16 +249,14 @@ fn a_waiting_task_does_not_resume_a_kept_claim() {
 /// recover other hosts nor unmount.
 #[test]
 fn an_unrecoverable_slot_does_not_delay_others() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, mut b, mut c, own, .. } = crash(&env).await;
-        let journal = journal_of(&lun, &a);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, mut b, mut c, own, .. } = crash(env).await;
+        let journal = journal_of(lun, &a);
         lun.set_rule(move |request| {
             (request.op == Op::Read && journal.contains(&request.at)).then_some(Fault::Fail)
         });
         let handed_back = |of: &Host| of.volume.counters().claims_handed_back;
-        while_serving(join(&mut b.serve, &mut c.serve), sleep(&env, 20_000)).await;
+        while_serving(join(&mut b.serve, &mut c.serve), sleep(env, 20_000)).await;
         assert!(handed_back(&b) + handed_back(&c) > 3, "the pause is long by now");
         env.fence.release_liveness_lock(c.volume.slot());
         let died = env.clock.now();
@@ -287,28 +274,26 @@ fn an_unrecoverable_slot_does_not_delay_others() {
 /// while excluding other recoveries, so no host could recover another one or unmount.
 #[test]
 fn an_unwritable_slot_does_not_delay_others() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, mut b, mut c, own, .. } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, mut b, mut c, own, .. } = crash(env).await;
         let (slot, of) = (a.slot(), a.superblock().volume);
         lun.set_rule(move |request| {
             let matches = request.op == Op::CompareAndWrite
                 && Heartbeat::decode(&request.data[..SECTOR.min(request.len)], of, slot).is_ok();
             matches.then_some(Fault::InDoubt { lands: false, after: Duration::from_millis(1) })
         });
-        while_serving(join(&mut b.serve, &mut c.serve), sleep(&env, 20_000)).await;
+        while_serving(join(&mut b.serve, &mut c.serve), sleep(env, 20_000)).await;
         assert!(lun.stats().in_doubt > 0, "no attempt was made");
         env.fence.release_liveness_lock(c.volume.slot());
         let scenario = async {
-            within(&env, 10_000, b.volume.files.getattr(own)).await.expect("is recovered");
-            within(&env, 10_000, b.volume.unmount()).await.expect("leaves");
+            within(env, 10_000, b.volume.files.getattr(own)).await.expect("is recovered");
+            within(env, 10_000, b.volume.unmount()).await.expect("leaves");
         };
         assert_eq!(join(b.serve, scenario).await.0, StopReason::Unmounted);
         lun.clear_rules();
-        let d = mount(&env, "d").await;
-        then_unmount(&d, within(&env, 100_000, wait_for_takeovers(&env, &d, 1))).await;
-        check_clean(&env).await;
+        let d = mount(env, "d").await;
+        then_unmount(&d, within(env, 100_000, wait_for_takeovers(env, &d, 1))).await;
+        check_clean(env).await;
     });
 }
 
@@ -316,10 +301,8 @@ fn an_unwritable_slot_does_not_delay_others() {
 /// and the next one kept the claim.
 #[test]
 fn a_slow_replay_is_not_treated_as_hung() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { mut b, mut c, victim, .. } = crash_after(&env, async |a, _, _| {
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { mut b, mut c, victim, .. } = crash_after(env, async |a, _, _| {
             for i in 0..100 {
                 let name = format!("f{i}");
                 a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create");
@@ -332,7 +315,7 @@ fn a_slow_replay_is_not_treated_as_hung() {
             let is_inode = request.writes(kind::INODE);
             is_inode.then_some(Fault::Slow(slow))
         });
-        let took = recovered_by_either(&env, &mut b, &mut c).await;
+        let took = recovered_by_either(env, &mut b, &mut c).await;
         assert!(took > Duration::from_secs(70), "{took:?}: it was not slow");
         lun.clear_rules();
         let found = b.volume.files.getattr(victim);
@@ -344,12 +327,10 @@ fn a_slow_replay_is_not_treated_as_hung() {
 /// left the next one two journals to read.
 #[test]
 fn slow_journal_reads_cause_no_self_fence() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, mut b, mut c, victim, .. } = crash(&env).await;
-        fault_ring_reads(&lun, &a, Fault::Slow(Duration::from_secs(25)));
-        recovered_by_either(&env, &mut b, &mut c).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, mut b, mut c, victim, .. } = crash(env).await;
+        fault_ring_reads(lun, &a, Fault::Slow(Duration::from_secs(25)));
+        recovered_by_either(env, &mut b, &mut c).await;
         lun.clear_rules();
         let found = b.volume.files.getattr(victim);
         while_serving(join(b.serve, c.serve), found).await.expect("synced file survives");
@@ -359,18 +340,16 @@ fn slow_journal_reads_cause_no_self_fence() {
 /// Each claimer self-fenced in turn, although none had submitted a write.
 #[test]
 fn hung_journal_reads_cause_no_self_fence() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, mut b, mut c, own, .. } = crash(&env).await;
-        fault_ring_reads(&lun, &a, Fault::Hang);
-        while_serving(join(&mut b.serve, &mut c.serve), sleep(&env, 400_000)).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, mut b, mut c, own, .. } = crash(env).await;
+        fault_ring_reads(lun, &a, Fault::Hang);
+        while_serving(join(&mut b.serve, &mut c.serve), sleep(env, 400_000)).await;
         let handed_back = |of: &Host| of.volume.counters().claims_handed_back;
         assert!(handed_back(&b) + handed_back(&c) > 2, "no attempt was made");
         lun.clear_rules();
         let found = async {
             c.volume.files.getattr(own).await.expect("the host still works");
-            within(&env, 100_000, b.volume.dirs.create(b.volume.root(), b"x", file())).await
+            within(env, 100_000, b.volume.dirs.create(b.volume.root(), b"x", file())).await
         };
         while_serving(join(b.serve, c.serve), found).await.expect("the dead host is recovered");
     });
@@ -407,11 +386,9 @@ fn fault_ring_reads(lun: &MemoryLun, of: &Volume, fault: Fault) {
 /// that for an illegal change and self-fenced.
 #[test]
 fn a_claim_handed_back_in_doubt_may_be_taken_at_once() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, b, c, .. } = crash(&env).await;
-        let journal = journal_of(&lun, &a);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, b, c, .. } = crash(env).await;
+        let journal = journal_of(lun, &a);
         let (slot, of) = (a.slot(), a.superblock().volume);
         let after = Duration::from_secs(2);
         lun.set_rule(move |request| {
@@ -425,7 +402,7 @@ fn a_claim_handed_back_in_doubt_may_be_taken_at_once() {
             }
         });
         let one_stops = async { select(b.serve, c.serve).await.factor_first().0 };
-        while_serving(one_stops, sleep(&env, 60_000)).await;
+        while_serving(one_stops, sleep(env, 60_000)).await;
         assert!(lun.stats().in_doubt > 3, "the claim was not handed back");
     });
 }
@@ -443,31 +420,29 @@ fn forge_claim(lun: &MemoryLun, of: &Volume, slot: SlotNo, claimer: SlotNo) {
 /// Recovery follows the claimer first, so it looped for ever.
 #[test]
 fn a_claim_cycle_does_not_loop_and_can_be_repaired() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, b, mut c, own, victim } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, b, mut c, own, victim } = crash(env).await;
         let (one, other) = (a.slot(), b.volume.slot());
         env.fence.release_liveness_lock(other);
         for (slot, claimer) in [(one, other), (other, one)] {
-            forge_claim(&lun, &a, slot, claimer);
+            forge_claim(lun, &a, slot, claimer);
         }
         let scenario = async {
-            sleep(&env, 20_000).await;
+            sleep(env, 20_000).await;
             c.volume.files.getattr(own).await.expect("the host still works");
             c.volume.unmount().await.expect("unmount");
         };
         assert_eq!(join(&mut c.serve, scenario).await.0, StopReason::Unmounted);
         env.fence.release_liveness_lock(c.volume.slot());
-        let repairs = repaired(&env).await;
+        let repairs = repaired(env).await;
         assert_eq!(repairs.len(), 2, "{repairs:?}");
-        let d = mount(&env, "d").await;
+        let d = mount(env, "d").await;
         then_unmount(&d, async {
             d.files.getattr(victim).await.expect("synced file survives");
-            within(&env, 100_000, wait_for_takeovers(&env, &d, 2)).await;
+            within(env, 100_000, wait_for_takeovers(env, &d, 2)).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -475,14 +450,12 @@ fn a_claim_cycle_does_not_loop_and_can_be_repaired() {
 /// although one of its writes was in flight.
 #[test]
 fn a_cancelled_takeover_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { b, victim, .. } = crash(&env).await;
-        break_block(&lun, victim.addr.plus(1), Fault::Hang);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { b, victim, .. } = crash(env).await;
+        break_block(lun, victim.addr.plus(1), Fault::Hang);
         let request = async {
-            select(b.volume.files.getattr(victim), Box::pin(sleep(&env, 5_000))).await;
-            sleep(&env, 5_000).await;
+            select(b.volume.files.getattr(victim), Box::pin(sleep(env, 5_000))).await;
+            sleep(env, 5_000).await;
         };
         let Either::Left((stopped, _)) = select(b.serve, Box::pin(request)).await else {
             panic!("the host did not self-fence")
@@ -495,17 +468,15 @@ fn a_cancelled_takeover_self_fences() {
 /// needed a lock of the first dead host hung.
 #[test]
 fn waiters_fail_when_the_slot_of_the_claimer_is_damaged() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, b, mut c, victim, .. } = crash(&env).await;
-        forge_claim(&lun, &a, a.slot(), b.volume.slot());
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, b, mut c, victim, .. } = crash(env).await;
+        forge_claim(lun, &a, a.slot(), b.volume.slot());
         let at = a.superblock().geometry().slot_offset(b.volume.slot());
         let mut bytes = lun.get(at, SECTOR);
         bytes[100] ^= 1;
         lun.put(at, &bytes);
         env.fence.release_liveness_lock(b.volume.slot());
-        let request = within(&env, 100_000, c.volume.files.getattr(victim));
+        let request = within(env, 100_000, c.volume.files.getattr(victim));
         let refused = while_serving(&mut c.serve, request).await.expect_err("unrecoverable");
         assert_eq!(refused.kind, Kind::Corrupt, "{refused}");
     });
@@ -515,15 +486,14 @@ fn waiters_fail_when_the_slot_of_the_claimer_is_damaged() {
 /// overflowed the stack on every mount.
 #[test]
 fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
+    on_lun(DEFAULT_SIZE, async |env, lun| {
         let slots = 1024;
         mkfs_with(
-            &env,
+            env,
             Sizes { group_blocks: Some(1024), slot_count: Some(slots), ..Sizes::default() },
         )
         .await;
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         let (sb, incarnation) = (a.superblock(), Incarnation(1));
         let dead: Vec<_> = (0..slots).map(SlotNo).filter(|slot| *slot != a.slot()).collect();
         for (i, slot) in dead.iter().enumerate() {
@@ -533,9 +503,9 @@ fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
             let heartbeat = Heartbeat { state, claimer, ..Heartbeat::free(*slot, incarnation, 7) };
             lun.put(sb.geometry().slot_offset(*slot), &heartbeat.encode(sb.volume)[..]);
         }
-        then_unmount(&a, within(&env, 600_000, wait_for_takeovers(&env, &a, dead.len() as u64)))
+        then_unmount(&a, within(env, 600_000, wait_for_takeovers(env, &a, dead.len() as u64)))
             .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -543,18 +513,16 @@ fn a_chain_of_dead_claimers_as_long_as_the_table_is_recovered() {
 /// host and blocked that host's unmount for ever.
 #[test]
 fn unmount_does_not_wait_for_a_claim_kept_by_another_host() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { b, mut c, victim, .. } = crash(&env).await;
-        break_block(&lun, victim.addr.plus(1), Fault::Fail);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { b, mut c, victim, .. } = crash(env).await;
+        break_block(lun, victim.addr.plus(1), Fault::Fail);
         assert!(fence_reason(b.serve.await).contains("replay of slot 0 failed"));
         env.fence.release_liveness_lock(b.volume.slot());
         let d = while_serving(&mut c.serve, async {
             while c.volume.counters().claims_kept == 0 {
-                sleep(&env, 100).await;
+                sleep(env, 100).await;
             }
-            mount(&env, "d").await
+            mount(env, "d").await
         })
         .await;
         let scenario = async {
@@ -562,8 +530,8 @@ fn unmount_does_not_wait_for_a_claim_kept_by_another_host() {
                 d.dirs.create(d.root(), b"x", file()).await.expect_err("its directory stays locked")
             };
             let leaves = async {
-                sleep(&env, 100_000).await;
-                within(&env, 60_000, d.unmount()).await.expect("leaves");
+                sleep(env, 100_000).await;
+                within(env, 60_000, d.unmount()).await.expect("leaves");
             };
             join(waits, leaves).await.0
         };
@@ -576,13 +544,11 @@ fn unmount_does_not_wait_for_a_claim_kept_by_another_host() {
 /// slot. The first claim is stale, but this was treated as a cycle and delayed by a minute.
 #[test]
 fn a_stale_claim_is_not_part_of_a_cycle() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { a, b, mut c, .. } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { a, b, mut c, .. } = crash(env).await;
         let (one, other) = (a.slot(), b.volume.slot());
         env.fence.release_liveness_lock(other);
-        forge_claim(&lun, &a, one, other);
+        forge_claim(lun, &a, one, other);
         let (sb, claimer) = (a.superblock(), Some(a.me()));
         let next = Heartbeat {
             state: HeartbeatState::Claimed,
@@ -590,7 +556,7 @@ fn a_stale_claim_is_not_part_of_a_cycle() {
             ..Heartbeat::free(other, Incarnation(2), 7)
         };
         lun.put(sb.geometry().slot_offset(other), &next.encode(sb.volume)[..]);
-        let recovered = within(&env, 30_000, wait_for_takeovers(&env, &c.volume, 2));
+        let recovered = within(env, 30_000, wait_for_takeovers(env, &c.volume, 2));
         while_serving(&mut c.serve, recovered).await;
     });
 }

@@ -10,25 +10,20 @@ use futures_util::future::{join, join_all};
 
 #[test]
 fn guest_writes_do_not_wait_for_each_other() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let d = disk(a, "d", 128 * MIB).await;
-            a.files.open(d, Access::Write).await.expect("open");
-            put(a, d, 0, &pattern(4096, 1)).await;
-            // A write takes 1 ms. Three rounds: first writes to their extents, which acquire
-            // groups; further writes to those extents; adjacent blocks.
-            for (step, ms) in [(EXTENT, 30), (EXTENT, 3), (BLOCK_SIZE, 3)] {
-                let all =
-                    (0..64).map(|n| a.data.write(d, n * step + ms * BLOCK_SIZE, pattern(4096, 2)));
-                for written in within(&env, ms, join_all(all)).await {
-                    written.expect("writes");
-                }
+    on_shared_volume(512 * MIB, async |env, _, a, _| {
+        let d = disk(a, "d", 128 * MIB).await;
+        a.files.open(d, Access::Write).await.expect("open");
+        put(a, d, 0, &pattern(4096, 1)).await;
+        // A write takes 1 ms. Three rounds: first writes to their extents, which acquire
+        // groups; further writes to those extents; adjacent blocks.
+        for (step, ms) in [(EXTENT, 30), (EXTENT, 3), (BLOCK_SIZE, 3)] {
+            let all =
+                (0..64).map(|n| a.data.write(d, n * step + ms * BLOCK_SIZE, pattern(4096, 2)));
+            for written in within(env, ms, join_all(all)).await {
+                written.expect("writes");
             }
-            a.files.close(d, Access::Write);
-        })
-        .await;
+        }
+        a.files.close(d, Access::Write);
     });
 }
 
@@ -36,10 +31,8 @@ fn guest_writes_do_not_wait_for_each_other() {
 /// that the first one allocates.
 #[test]
 fn first_writes_to_one_extent_share_its_run() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 * MIB, async |env, _| {
+        let a = mount(env, "a").await;
         let d = then_unmount(&a, async {
             let d = disk(&a, "d", 128 * MIB).await;
             // Enough entries for a multi-level map.
@@ -50,7 +43,7 @@ fn first_writes_to_one_extent_share_its_run() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
             // Acquires the lock and reads a different leaf.
             put(&b, d, 399 * EXTENT, &[1; 4096]).await;
@@ -64,19 +57,17 @@ fn first_writes_to_one_extent_share_its_run() {
             }
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 #[test]
 fn concurrent_writes_are_all_stored() {
     const SIZE: u64 = 4 * MIB;
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(512 * MIB, async |env, _| {
         let mut rng = Lcg(11);
         let mut model = vec![0; SIZE as usize];
-        on_two_hosts(&env, async |a, b| {
+        on_two_hosts(env, async |a, b| {
             let d = disk(a, "d", SIZE).await;
             for round in 0..60u8 {
                 let mut writes: Vec<(u64, u64)> = (0..40).map(|_| rng.range(SIZE)).collect();
@@ -113,10 +104,8 @@ fn concurrent_writes_are_all_stored() {
 /// old run was freed at once, and the read returned another disk's data.
 #[test]
 fn a_replaced_run_is_not_reused_during_a_read() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
             // Runs of small disks grow by doubling.
             let (d, other) = (disk(&a, "d", EXTENT).await, disk(&a, "e", EXTENT).await);
@@ -131,7 +120,7 @@ fn a_replaced_run_is_not_reused_during_a_read() {
                 request.op == Op::Read && request.covers(run) && !seen.replace(true)
             });
             let writes = async {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
                 assert!(is_reading.get(), "the read of the old run is in flight");
                 put(&a, d, BLOCK_SIZE, &pattern(40 * 4096, 2)).await;
                 put(&a, other, 0, &pattern(4096, 3)).await;

@@ -32,22 +32,20 @@ async fn create_and_hang(env: &lunfs_core::env::Env) -> (Rc<Volume>, FileId) {
 /// Operations that needed such a lock hung without a log message and blocked unmount.
 #[test]
 fn locks_of_a_damaged_slot_fail_instead_of_hanging() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, id) = create_and_hang(&env).await;
-        damage_heartbeat(&lun, &a);
+    on_volume(256 << 20, async |env, lun| {
+        let (a, id) = create_and_hang(env).await;
+        damage_heartbeat(lun, &a);
         env.fence.release_liveness_lock(a.slot());
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let read =
-                within(&env, 30_000, b.files.getattr(id)).await.expect_err("the holder is unknown");
+                within(env, 30_000, b.files.getattr(id)).await.expect_err("the holder is unknown");
             assert_eq!(read.kind, Kind::Corrupt);
             assert!(read.what.contains(&format!("slot {}", a.slot())), "{read}");
             assert!(read.what.contains("--repair"), "{read}");
-            let made = within(&env, 30_000, b.dirs.create(b.root(), b"g", file())).await;
+            let made = within(env, 30_000, b.dirs.create(b.root(), b"g", file())).await;
             assert_eq!(made.expect_err("the directory is locked").kind, Kind::Corrupt);
-            within(&env, 60_000, b.unmount()).await.expect("leaves");
+            within(env, 60_000, b.unmount()).await.expect("leaves");
         };
         join(b.serve(), scenario).await;
     });
@@ -57,15 +55,13 @@ fn locks_of_a_damaged_slot_fail_instead_of_hanging() {
 /// decoded.
 #[test]
 fn a_damaged_own_heartbeat_self_fences_when_the_lease_expires() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
-            sleep(&env, 2_000).await;
-            damage_heartbeat(&lun, &a);
+            sleep(env, 2_000).await;
+            damage_heartbeat(lun, &a);
         };
-        let stopped = within(&env, 20_000, join(a.serve(), scenario)).await.0;
+        let stopped = within(env, 20_000, join(a.serve(), scenario)).await.0;
         assert!(fence_reason(stopped).contains("is damaged on the disk"));
     });
 }
@@ -73,21 +69,19 @@ fn a_damaged_own_heartbeat_self_fences_when_the_lease_expires() {
 /// The next heartbeat overwrites the damage, so one bad read must not fail the waiters.
 #[test]
 fn a_briefly_damaged_slot_is_recovered_normally() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, id) = create_and_hang(&env).await;
+    on_volume(256 << 20, async |env, lun| {
+        let (a, id) = create_and_hang(env).await;
         let at = a.superblock().geometry().slot_offset(a.slot());
         let heartbeat = lun.get(at, 512);
-        damage_heartbeat(&lun, &a);
-        let b = mount(&env, "b").await;
+        damage_heartbeat(lun, &a);
+        let b = mount(env, "b").await;
         let scenario = async {
             let restore = async {
-                sleep(&env, 6_000).await;
+                sleep(env, 6_000).await;
                 lun.put(at, &heartbeat);
                 env.fence.release_liveness_lock(a.slot());
             };
-            let read = within(&env, 30_000, join(b.files.getattr(id), restore)).await.0;
+            let read = within(env, 30_000, join(b.files.getattr(id), restore)).await.0;
             assert_eq!(read.expect("was recovered").size, 5000);
         };
         while_serving(b.serve(), scenario).await;
@@ -97,12 +91,10 @@ fn a_briefly_damaged_slot_is_recovered_normally() {
 /// The error was ESTALE, which applications retry.
 #[test]
 fn a_damaged_lock_is_corruption_not_a_stale_handle() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (_, id) = create_and_unmount(&env).await;
+    on_volume(256 << 20, async |env, lun| {
+        let (_, id) = create_and_unmount(env).await;
         lun.put(id.addr.offset(), &[0xFF; 512]);
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let found = b.dirs.lookup(b.root(), b"f").await.expect_err("damaged");
             assert_eq!(found.kind, Kind::Corrupt);
@@ -130,16 +122,14 @@ async fn damaged_file(
 /// Every host that needed the file crashed when it rang that slot's doorbell.
 #[test]
 fn a_lock_held_by_a_nonexistent_slot_is_an_error() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(256 << 20, async |env, lun| {
         let corrupt = |a: &Volume, id: FileId| {
             let (at, volume) = (id.addr.offset(), a.superblock().volume);
             let lock = Lock::decode(&lun.get(at, SECTOR), volume, id.addr).expect("a lock");
             let lock = Lock { mode: LockMode::Exclusive, holder: Some(INVALID_HOST), ..lock };
             lun.put(at, &lock.encode(volume, id.addr)[..]);
         };
-        let (a, id) = damaged_file(&env, corrupt).await;
+        let (a, id) = damaged_file(env, corrupt).await;
         served(&[&a], async {
             for error in
                 [a.files.getattr(id).await.err(), a.data.write(id, 0, vec![1; 10]).await.err()]
@@ -156,9 +146,7 @@ fn a_lock_held_by_a_nonexistent_slot_is_an_error() {
 /// The host that granted the byte-range lock crashed when it rang that slot's doorbell.
 #[test]
 fn a_waiter_in_a_nonexistent_slot_is_granted_without_a_ring() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(256 << 20, async |env, lun| {
         let waits = RangeLock {
             first: 0,
             last: 9,
@@ -170,18 +158,18 @@ fn a_waiter_in_a_nonexistent_slot_is_granted_without_a_ring() {
             state: RangeState::Waiting,
         };
         let corrupt = |a: &Volume, id| {
-            damage(&lun, a, id, |inode| {
+            damage(lun, a, id, |inode| {
                 let entry = (RangeLock::key(1)[..].into(), waits.encode()[..].into());
                 inode.xattrs = Tree::Inline(Node { level: 0, entries: vec![entry] });
             });
         };
-        let (a, id) = damaged_file(&env, corrupt).await;
+        let (a, id) = damaged_file(env, corrupt).await;
         served(&[&a], async {
             let (call, mode) = (LockCall::Fcntl, RangeMode::Write);
             let range =
                 RangeRequest { first: 10, last: LOCK_LAST, id: 2, handle: 2, pid: 2, call, mode };
             a.file_locks.lock_range(id, &range, &LockWaiter::new(false)).await.expect("is free");
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
             let all = a.file_locks.range_locks(id).await.expect("are readable");
             assert!(all.contains(&RangeLock { state: RangeState::Granted, ..waits }), "{all:?}");
         })

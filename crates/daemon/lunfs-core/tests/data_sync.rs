@@ -14,23 +14,18 @@ async fn commits_of_sync(v: &Volume, id: lunfs_core::FileId) -> u64 {
 
 #[test]
 fn a_data_sync_logs_all_but_the_times_and_the_first_change_under_a_lock() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
-            resize(a, id, MIB).await;
-            // A first write, an overwrite, another first write, and growth.
-            for (at, commits) in [(0, 1), (0, 0), (4096, 1), (MIB, 1), (MIB + 100, 1), (0, 0)] {
-                put(a, id, at, &pattern(if at < MIB { 4096 } else { 100 }, 1)).await;
-                assert_eq!(commits_of_sync(a, id).await, commits, "at {at}");
-            }
-            for commits in [1, 0] {
-                put(b, id, 0, &pattern(4096, 2)).await;
-                assert_eq!(commits_of_sync(b, id).await, commits);
-            }
-        })
-        .await;
+    on_shared_volume(DEFAULT_SIZE, async |_, _, a, b| {
+        let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        resize(a, id, MIB).await;
+        // A first write, an overwrite, another first write, and growth.
+        for (at, commits) in [(0, 1), (0, 0), (4096, 1), (MIB, 1), (MIB + 100, 1), (0, 0)] {
+            put(a, id, at, &pattern(if at < MIB { 4096 } else { 100 }, 1)).await;
+            assert_eq!(commits_of_sync(a, id).await, commits, "at {at}");
+        }
+        for commits in [1, 0] {
+            put(b, id, 0, &pattern(4096, 2)).await;
+            assert_eq!(commits_of_sync(b, id).await, commits);
+        }
     });
 }
 
@@ -38,10 +33,8 @@ fn a_data_sync_logs_all_but_the_times_and_the_first_change_under_a_lock() {
 /// before the commit, and the guest's next flush succeeded although its write was lost.
 #[test]
 fn a_direct_write_is_committed_only_under_a_durable_entry_and_size() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let is_committed = async |at| {
@@ -55,7 +48,7 @@ fn a_direct_write_is_committed_only_under_a_durable_entry_and_size() {
             resize(&a, id, MIB).await;
             // First pending, then in a transaction, then durable.
             for (ms, expected) in [(0, false), (600, false), (1500, true)] {
-                sleep(&env, ms).await;
+                sleep(env, ms).await;
                 assert!(is_committed(0).await);
                 assert_eq!(is_committed(EXTENT).await, expected, "after {ms} ms more");
             }
@@ -66,10 +59,8 @@ fn a_direct_write_is_committed_only_under_a_durable_entry_and_size() {
 
 #[test]
 fn a_guest_finds_its_next_group_locked_already() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             let id = disk(&a, "d", 12 * MIB).await;
             let acquired = || a.counters().locks_acquired;
@@ -86,7 +77,7 @@ fn a_guest_finds_its_next_group_locked_already() {
                     assert_eq!(acquired(), before, "the write at {at} has waited for a lock");
                     groups.push(group);
                 }
-                sleep(&env, 50).await;
+                sleep(env, 50).await;
             }
             assert_eq!(groups.len(), 4, "each group is filled before the next: {groups:?}");
             assert!(acquired() - first <= 4, "at most one group is locked ahead");

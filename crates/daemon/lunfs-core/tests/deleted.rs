@@ -42,80 +42,62 @@ async fn exercise(host: &Volume, file: FileId, salt: u8) {
 /// The process got ESTALE, and a guest lost its disk.
 #[test]
 fn a_file_that_is_open_on_another_host_outlives_its_name() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            make(a, "first", pattern(1, 1)).await;
-            let before = free(a).await;
-            for (access, replaced) in [(Access::Write, false), (Access::Read, true)] {
-                let f = make(a, "f", pattern(4 * MIB, 1)).await;
-                b.dirs.lookup(b.root(), b"f").await.expect("lookup");
-                b.files.open(f, access).await.expect("open");
-                if replaced {
-                    make(a, "g", pattern(1, 1)).await;
-                    let root = a.root();
-                    a.dirs
-                        .rename(root, b"g", root, b"f", RenameMode::Replace)
-                        .await
-                        .expect("rename");
-                }
-                a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-                for round in 0..4 {
-                    sleep(&env, 20_000).await;
-                    exercise(b, f, round).await;
-                }
-                b.files.close(f, access);
-                wait_until_freed(&env, a, before).await;
-                let gone = b.data.read(f, 0, 1).await.expect_err("freed after close");
-                assert_eq!(gone.kind, Kind::Stale);
+    on_shared_volume(512 << 20, async |env, _, a, b| {
+        make(a, "first", pattern(1, 1)).await;
+        let before = free(a).await;
+        for (access, replaced) in [(Access::Write, false), (Access::Read, true)] {
+            let f = make(a, "f", pattern(4 * MIB, 1)).await;
+            b.dirs.lookup(b.root(), b"f").await.expect("lookup");
+            b.files.open(f, access).await.expect("open");
+            if replaced {
+                make(a, "g", pattern(1, 1)).await;
+                let root = a.root();
+                a.dirs.rename(root, b"g", root, b"f", RenameMode::Replace).await.expect("rename");
             }
-        })
-        .await;
+            a.dirs.unlink(a.root(), b"f").await.expect("unlink");
+            for round in 0..4 {
+                sleep(env, 20_000).await;
+                exercise(b, f, round).await;
+            }
+            b.files.close(f, access);
+            wait_until_freed(env, a, before).await;
+            let gone = b.data.read(f, 0, 1).await.expect_err("freed after close");
+            assert_eq!(gone.kind, Kind::Stale);
+        }
     });
 }
 
 /// The kernel sends lookup and open as separate requests.
 #[test]
 fn a_file_deleted_after_lookup_cannot_be_opened() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = make(a, "f", pattern(MIB, 1)).await;
-            let g = make(a, "g", pattern(MIB, 1)).await;
-            for name in [b"f", b"g"] {
-                b.dirs.lookup(b.root(), name).await.expect("lookup");
-            }
-            a.files.open(g, Access::Read).await.expect("open");
-            for name in [b"f", b"g"] {
-                a.dirs.unlink(a.root(), name).await.expect("unlink");
-            }
-            a.files.open(g, Access::Read).await.expect("is open here already");
-            sleep(&env, 3000).await;
-            for access in [Access::Read, Access::Write] {
-                let refused = b.files.open(f, access).await.expect_err("it has no name");
-                assert_eq!(refused.kind, Kind::Stale);
-            }
-            assert_eq!(
-                b.files.open(g, Access::Write).await.expect_err("no name").kind,
-                Kind::Stale
-            );
-            a.data.read(g, 0, 1).await.expect("is open");
-            a.files.close(g, Access::Read);
-            a.files.close(g, Access::Read);
-        })
-        .await;
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = make(a, "f", pattern(MIB, 1)).await;
+        let g = make(a, "g", pattern(MIB, 1)).await;
+        for name in [b"f", b"g"] {
+            b.dirs.lookup(b.root(), name).await.expect("lookup");
+        }
+        a.files.open(g, Access::Read).await.expect("open");
+        for name in [b"f", b"g"] {
+            a.dirs.unlink(a.root(), name).await.expect("unlink");
+        }
+        a.files.open(g, Access::Read).await.expect("is open here already");
+        sleep(env, 3000).await;
+        for access in [Access::Read, Access::Write] {
+            let refused = b.files.open(f, access).await.expect_err("it has no name");
+            assert_eq!(refused.kind, Kind::Stale);
+        }
+        assert_eq!(b.files.open(g, Access::Write).await.expect_err("no name").kind, Kind::Stale);
+        a.data.read(g, 0, 1).await.expect("is open");
+        a.files.close(g, Access::Read);
+        a.files.close(g, Access::Read);
     });
 }
 
 #[test]
 fn an_open_file_outlives_the_host_that_deleted_it() {
     for dies in [false, true] {
-        let (env, time) = env(512 << 20);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+        on_volume(512 << 20, async |env, _| {
+            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
             let mut serve_b = Box::pin(b.serve());
             let (mut f, mut before) = (a.root(), 0);
             let scenario = async {
@@ -135,24 +117,22 @@ fn an_open_file_outlives_the_host_that_deleted_it() {
             let scenario = async {
                 for round in 0..8 {
                     exercise(&b, f, round).await;
-                    sleep(&env, 20_000).await;
+                    sleep(env, 20_000).await;
                 }
                 b.files.close(f, Access::Write);
-                wait_until_freed(&env, &b, before).await;
+                wait_until_freed(env, &b, before).await;
                 b.unmount().await.expect("unmount");
             };
             join(serve_b, scenario).await;
-            check_clean(&env).await;
+            check_clean(env).await;
         });
     }
 }
 
 #[test]
 fn an_open_deleted_file_is_freed_when_its_opener_dies() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_a = Box::pin(a.serve());
         let before = while_serving(join(b.serve(), &mut serve_a), async {
             make(&a, "first", pattern(1, 1)).await;
@@ -160,7 +140,7 @@ fn an_open_deleted_file_is_freed_when_its_opener_dies() {
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
             b.files.open(f, Access::Read).await.expect("open");
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-            sleep(&env, 3000).await;
+            sleep(env, 3000).await;
             b.data.read(f, 0, 1).await.expect("is open");
             before
         })
@@ -168,45 +148,38 @@ fn an_open_deleted_file_is_freed_when_its_opener_dies() {
         // `b` dies: it is no longer polled.
         env.fence.release_liveness_lock(b.slot());
         let scenario = async {
-            wait_until_freed(&env, &a, before).await;
+            wait_until_freed(env, &a, before).await;
             a.unmount().await.expect("unmount");
         };
         join(serve_a, scenario).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 #[test]
 fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 8 << 20).await;
-            a.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
-            a.disks.snapshot(d, b"s").await.expect("snapshot");
-            b.files.open(d, Access::Write).await.expect("open");
-            assert_eq!(a.dirs.unlink(a.root(), b"d").await.expect_err("in use").kind, Kind::Busy);
-            b.files.open(d, Access::Read).await.expect("open");
-            b.files.close(d, Access::Write);
-            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
-            sleep(&env, 20_000).await;
-            assert!(b.data.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
-            b.files.close(d, Access::Read);
-            sleep(&env, 60_000).await;
-            assert_eq!(b.files.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
-        })
-        .await;
+    on_shared_volume(512 << 20, async |env, _, a, b| {
+        let d = disk(a, "d", 8 << 20).await;
+        a.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        b.files.open(d, Access::Write).await.expect("open");
+        assert_eq!(a.dirs.unlink(a.root(), b"d").await.expect_err("in use").kind, Kind::Busy);
+        b.files.open(d, Access::Read).await.expect("open");
+        b.files.close(d, Access::Write);
+        a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+        sleep(env, 20_000).await;
+        assert!(b.data.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
+        b.files.close(d, Access::Read);
+        sleep(env, 60_000).await;
+        assert_eq!(b.files.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
     });
 }
 
 /// One query covers many files, and unlink does not wait for it.
 #[test]
 fn mass_deletion_batches_opener_queries() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b, c) = (mount(&env, "a").await, mount(&env, "b").await, mount(&env, "c").await);
+    on_volume(512 << 20, async |env, _| {
+        let (a, b, c) = (mount(env, "a").await, mount(env, "b").await, mount(env, "c").await);
         let scenario = async {
             let names: Vec<String> = (0..600).map(|n| format!("f{n}")).collect();
             let mut files = Vec::new();
@@ -219,10 +192,10 @@ fn mass_deletion_batches_opener_queries() {
             for removed in join_all(removals).await {
                 removed.expect("unlinks");
             }
-            within(&env, 10_000, async {
+            within(env, 10_000, async {
                 for file in &files {
                     while a.files.getattr(*file).await.is_ok() {
-                        sleep(&env, 10).await;
+                        sleep(env, 10).await;
                     }
                 }
             })
@@ -230,16 +203,14 @@ fn mass_deletion_batches_opener_queries() {
             assert!(a.counters().rings - rings < 200, "{}", a.counters().rings - rings);
         };
         then_unmount(&c, then_unmount(&b, then_unmount(&a, scenario))).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 #[test]
 fn a_hung_host_keeps_its_files_until_it_is_recovered() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_a = Box::pin(a.serve());
         let f = while_serving(join(b.serve(), &mut serve_a), async {
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
@@ -250,33 +221,31 @@ fn a_hung_host_keeps_its_files_until_it_is_recovered() {
         // `b` hangs: it is not polled but holds its liveness lock.
         let scenario = async {
             a.dirs.unlink(a.root(), b"f").await.expect("does not wait");
-            sleep(&env, 5000).await;
+            sleep(env, 5000).await;
             assert!(a.data.read(f, 0, MIB).await.expect("is not freed") == pattern(MIB, 1));
-            wait_for_takeovers(&env, &a, 1).await;
-            within(&env, 60_000, async {
+            wait_for_takeovers(env, &a, 1).await;
+            within(env, 60_000, async {
                 while a.data.read(f, 0, 1).await.is_ok() {
-                    sleep(&env, 100).await;
+                    sleep(env, 100).await;
                 }
             })
             .await;
             a.unmount().await.expect("unmount");
         };
         join(serve_a, scenario).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 /// Such queries must not fill a doorbell, which lock requests need too.
 #[test]
 fn an_unanswered_opener_query_is_withdrawn() {
-    let (env, time, lun) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let f = then_unmount(&a, async {
             let f = make(&a, "f", pattern(1, 1)).await;
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-            sleep(&env, 100).await;
+            sleep(env, 100).await;
             f
         })
         .await;

@@ -144,11 +144,9 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
 }
 
 fn try_pair(condition: Condition, operation: Operation) {
-    let (env, time) = env(64 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (&mount(&env, "a").await, &mount(&env, "b").await);
-        let remote = &Remote::new(&env, vec![0; SIZE as usize]);
+    on_volume(64 * MIB, async |env, _| {
+        let (a, b) = (&mount(env, "a").await, &mount(env, "b").await);
+        let remote = &Remote::new(env, vec![0; SIZE as usize]);
         let pair = async {
             let d = match condition {
                 ReadOnlyBackup => remote.create(a, SourceMode::ReadOnlyView, vec![]).await?,

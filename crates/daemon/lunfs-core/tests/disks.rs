@@ -10,121 +10,100 @@ use lunfs_format::{Holder, Incarnation, LayerRef, SlotNo};
 
 #[test]
 fn snapshots_and_clones_preserve_contents() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 2 * MIB).await;
-            assert_eq!(bytes(a, d).await, vec![0; 2 * MIB as usize]);
-            let first = pattern(700_000, 1);
-            put(a, d, 1000, &first).await;
-            a.disks.snapshot(d, b"one").await.expect("snapshot");
-            let second = pattern(5000, 2);
-            put(a, d, 3000, &second).await;
-            let mut old = vec![0; 2 * MIB as usize];
-            old[1000..701_000].copy_from_slice(&first);
-            let mut new = old.clone();
-            new[3000..8000].copy_from_slice(&second);
-            assert_eq!(bytes(a, d).await, new);
-            let c = clone(b, d, Some("one"), "c").await;
-            assert_eq!(bytes(b, c).await, old, "on the other host");
-            assert_eq!(bytes(b, d).await, new, "on the other host");
-            put(b, c, 0, &pattern(10, 3)).await;
-            assert_eq!(bytes(a, d).await, new);
-            let e = clone(a, c, None, "e").await;
-            old[..10].copy_from_slice(&pattern(10, 3));
-            assert_eq!(bytes(a, e).await, old);
-            let names: Vec<_> =
-                a.disks.snapshots(d).await.expect("snapshots").into_iter().collect();
-            assert_eq!(names.len(), 1);
-            assert_eq!((names[0].name.as_slice(), names[0].size), (&b"one"[..], 2 * MIB));
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let d = disk(a, "d", 2 * MIB).await;
+        assert_eq!(bytes(a, d).await, vec![0; 2 * MIB as usize]);
+        let first = pattern(700_000, 1);
+        put(a, d, 1000, &first).await;
+        a.disks.snapshot(d, b"one").await.expect("snapshot");
+        let second = pattern(5000, 2);
+        put(a, d, 3000, &second).await;
+        let mut old = vec![0; 2 * MIB as usize];
+        old[1000..701_000].copy_from_slice(&first);
+        let mut new = old.clone();
+        new[3000..8000].copy_from_slice(&second);
+        assert_eq!(bytes(a, d).await, new);
+        let c = clone(b, d, Some("one"), "c").await;
+        assert_eq!(bytes(b, c).await, old, "on the other host");
+        assert_eq!(bytes(b, d).await, new, "on the other host");
+        put(b, c, 0, &pattern(10, 3)).await;
+        assert_eq!(bytes(a, d).await, new);
+        let e = clone(a, c, None, "e").await;
+        old[..10].copy_from_slice(&pattern(10, 3));
+        assert_eq!(bytes(a, e).await, old);
+        let names: Vec<_> = a.disks.snapshots(d).await.expect("snapshots").into_iter().collect();
+        assert_eq!(names.len(), 1);
+        assert_eq!((names[0].name.as_slice(), names[0].size), (&b"one"[..], 2 * MIB));
     });
 }
 
 #[test]
 fn deleting_a_disk_frees_all_its_space() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            // Grow the directories first: they do not shrink again.
-            disk(a, "x", MIB).await;
-            a.dirs.unlink(a.root(), b"x").await.expect("unlink");
-            sleep(&env, 2000).await;
-            let before = a.store.space().await.expect("space").free;
-            let d = disk(a, "d", 8 * MIB).await;
-            for n in 0..5u8 {
-                put(a, d, u64::from(n) * MIB, &pattern(MIB as usize, n)).await;
-                a.disks.snapshot(d, &[b'a' + n]).await.expect("snapshot");
-            }
-            let c = clone(b, d, Some("c"), "c").await;
-            put(b, c, 0, &pattern(1000, 9)).await;
-            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
-            sleep(&env, 2000).await;
-            let mut expected = vec![0; 8 * MIB as usize];
-            for n in 0..3u8 {
-                let at = usize::from(n) * MIB as usize;
-                expected[at..at + MIB as usize].copy_from_slice(&pattern(MIB as usize, n));
-            }
-            expected[..1000].copy_from_slice(&pattern(1000, 9));
-            assert_eq!(bytes(b, c).await, expected);
-            check_mounted(&env).await;
-            b.dirs.unlink(b.root(), b"c").await.expect("unlink");
-            sleep(&env, 65_000).await;
-            b.sync().await.expect("sync");
-            assert_eq!(a.store.space().await.expect("space").free, before);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        // Grow the directories first: they do not shrink again.
+        disk(a, "x", MIB).await;
+        a.dirs.unlink(a.root(), b"x").await.expect("unlink");
+        sleep(env, 2000).await;
+        let before = a.store.space().await.expect("space").free;
+        let d = disk(a, "d", 8 * MIB).await;
+        for n in 0..5u8 {
+            put(a, d, u64::from(n) * MIB, &pattern(MIB as usize, n)).await;
+            a.disks.snapshot(d, &[b'a' + n]).await.expect("snapshot");
+        }
+        let c = clone(b, d, Some("c"), "c").await;
+        put(b, c, 0, &pattern(1000, 9)).await;
+        a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+        sleep(env, 2000).await;
+        let mut expected = vec![0; 8 * MIB as usize];
+        for n in 0..3u8 {
+            let at = usize::from(n) * MIB as usize;
+            expected[at..at + MIB as usize].copy_from_slice(&pattern(MIB as usize, n));
+        }
+        expected[..1000].copy_from_slice(&pattern(1000, 9));
+        assert_eq!(bytes(b, c).await, expected);
+        check_mounted(env).await;
+        b.dirs.unlink(b.root(), b"c").await.expect("unlink");
+        sleep(env, 65_000).await;
+        b.sync().await.expect("sync");
+        assert_eq!(a.store.space().await.expect("space").free, before);
     });
 }
 
 #[test]
 fn shrinking_and_growing_a_disk_does_not_expose_its_snapshot() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let d = disk(a, "d", 2 * MIB).await;
-            put(a, d, 0, &pattern(2 * MIB as usize, 1)).await;
-            a.disks.snapshot(d, b"s").await.expect("snapshot");
-            let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
-            let cut = MIB + 5000;
-            a.files.setattr(d, size(cut)).await.expect("setattr");
-            a.files.setattr(d, size(2 * MIB)).await.expect("setattr");
-            let mut expected = pattern(2 * MIB as usize, 1);
-            expected[cut as usize..].fill(0);
-            assert_eq!(bytes(a, d).await, expected);
-            put(a, d, cut + 100, &[7]).await;
-            expected[cut as usize + 100] = 7;
-            assert_eq!(bytes(a, d).await, expected);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, _| {
+        let d = disk(a, "d", 2 * MIB).await;
+        put(a, d, 0, &pattern(2 * MIB as usize, 1)).await;
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        let size = |size| SetAttr { size: Some(size), ..SetAttr::default() };
+        let cut = MIB + 5000;
+        a.files.setattr(d, size(cut)).await.expect("setattr");
+        a.files.setattr(d, size(2 * MIB)).await.expect("setattr");
+        let mut expected = pattern(2 * MIB as usize, 1);
+        expected[cut as usize..].fill(0);
+        assert_eq!(bytes(a, d).await, expected);
+        put(a, d, cut + 100, &[7]).await;
+        expected[cut as usize + 100] = 7;
+        assert_eq!(bytes(a, d).await, expected);
     });
 }
 
 #[test]
 fn a_disk_in_use_is_refused_to_others_until_its_last_close() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", MIB).await;
-            a.files.open(d, Access::Write).await.expect("open");
-            put(a, d, 0, b"mine").await;
-            let busy = |done: Result<(), lunfs_core::Error>| {
-                assert_eq!(done.expect_err("it is in use").kind, Kind::Busy);
-            };
-            busy(b.data.write(d, 0, b"yours".to_vec()).await);
-            busy(b.dirs.unlink(b.root(), b"d").await);
-            put(a, d, 4, b" still").await;
-            assert_eq!(b.files.getattr(d).await.expect("stat never fails").size, MIB);
-            a.files.close(d, Access::Write);
-            sleep(&env, 500).await;
-            assert_eq!(b.data.read(d, 0, 10).await.expect("it is free"), b"mine still");
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", MIB).await;
+        a.files.open(d, Access::Write).await.expect("open");
+        put(a, d, 0, b"mine").await;
+        let busy = |done: Result<(), lunfs_core::Error>| {
+            assert_eq!(done.expect_err("it is in use").kind, Kind::Busy);
+        };
+        busy(b.data.write(d, 0, b"yours".to_vec()).await);
+        busy(b.dirs.unlink(b.root(), b"d").await);
+        put(a, d, 4, b" still").await;
+        assert_eq!(b.files.getattr(d).await.expect("stat never fails").size, MIB);
+        a.files.close(d, Access::Write);
+        sleep(env, 500).await;
+        assert_eq!(b.data.read(d, 0, 10).await.expect("it is free"), b"mine still");
     });
 }
 
@@ -132,36 +111,31 @@ fn a_disk_in_use_is_refused_to_others_until_its_last_close() {
 /// the VM from starting.
 #[test]
 fn a_reader_neither_needs_nor_takes_the_use_of_a_disk() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", MIB).await;
-            // An export without clients, and a process that reads.
-            b.files.open(d, Access::Write).await.expect("open");
-            b.files.set_idle(d, true);
-            b.files.open(d, Access::Read).await.expect("open");
-            assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![0]));
-            a.files.open(d, Access::Write).await.expect("open");
-            for round in 1..=6_u8 {
-                let changes = b.inodes.remote_changes(d);
-                put(a, d, 0, &[round]).await;
-                match round {
-                    2 | 3 => a.disks.snapshot(d, &[b'0' + round]).await.expect("snapshot"),
-                    4 => a.disks.delete_snapshot(d, b"2").await.expect("delete_snapshot"),
-                    _ => sleep(&env, 20_000).await,
-                }
-                assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![round]));
-                assert!(b.inodes.remote_changes(d) > changes, "cached pages are stale");
-                let written = b.data.write(d, 0, vec![9]).await;
-                assert_eq!(written.map_err(|e| e.kind), Err(Kind::Busy));
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", MIB).await;
+        // An export without clients, and a process that reads.
+        b.files.open(d, Access::Write).await.expect("open");
+        b.files.set_idle(d, true);
+        b.files.open(d, Access::Read).await.expect("open");
+        assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![0]));
+        a.files.open(d, Access::Write).await.expect("open");
+        for round in 1..=6_u8 {
+            let changes = b.inodes.remote_changes(d);
+            put(a, d, 0, &[round]).await;
+            match round {
+                2 | 3 => a.disks.snapshot(d, &[b'0' + round]).await.expect("snapshot"),
+                4 => a.disks.delete_snapshot(d, b"2").await.expect("delete_snapshot"),
+                _ => sleep(env, 20_000).await,
             }
-            a.files.set_idle(d, true);
-            sleep(&env, 500).await;
-            b.files.set_idle(d, false);
-            assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true), "a has no writer");
-        })
-        .await;
+            assert_eq!(b.data.read(d, 0, 1).await, Ok(vec![round]));
+            assert!(b.inodes.remote_changes(d) > changes, "cached pages are stale");
+            let written = b.data.write(d, 0, vec![9]).await;
+            assert_eq!(written.map_err(|e| e.kind), Err(Kind::Busy));
+        }
+        a.files.set_idle(d, true);
+        sleep(env, 500).await;
+        b.files.set_idle(d, false);
+        assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true), "a has no writer");
     });
 }
 
@@ -169,10 +143,8 @@ fn a_reader_neither_needs_nor_takes_the_use_of_a_disk() {
 /// refused for good.
 #[test]
 fn a_returning_user_waits_for_a_user_that_has_only_read() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 * MIB, async |env, _| {
+        let a = mount(env, "a").await;
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
             a.files.open(d, Access::Write).await.expect("open");
@@ -181,7 +153,7 @@ fn a_returning_user_waits_for_a_user_that_has_only_read() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        on_two_hosts(&env, async |b, c| {
+        on_two_hosts(env, async |b, c| {
             let last = [a.me()];
             b.files.open(d, Access::Write).await.expect("open");
             assert_eq!(b.disks.acquire_disk(d, None).await, Ok(true));
@@ -189,7 +161,7 @@ fn a_returning_user_waits_for_a_user_that_has_only_read() {
             let early = c.disks.acquire_disk(d, Some(&last)).await;
             assert_eq!(early.map_err(|e| e.kind), Err(Kind::Busy));
             b.files.close(d, Access::Write);
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
             assert_eq!(c.disks.acquire_disk(d, Some(&last)).await, Ok(true));
         })
         .await;
@@ -200,10 +172,8 @@ fn a_returning_user_waits_for_a_user_that_has_only_read() {
 /// guest resumed with memory older than its disk.
 #[test]
 fn a_returning_user_detects_other_writers() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 * MIB, async |env, _| {
+        let a = mount(env, "a").await;
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
             a.files.open(d, Access::Write).await.expect("open");
@@ -212,14 +182,14 @@ fn a_returning_user_detects_other_writers() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        on_two_hosts(&env, async |b, c| {
+        on_two_hosts(env, async |b, c| {
             // A snapshot does not make its host the disk's user.
             b.disks.snapshot(d, b"s").await.expect("snapshot");
             let last = [a.me()];
             b.files.open(d, Access::Write).await.expect("open");
             assert_eq!(b.data.read(d, 0, 10).await.expect("read"), [0; 10]);
             b.files.close(d, Access::Write);
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
             c.files.open(d, Access::Write).await.expect("open");
             for _ in 0..2 {
                 assert!(
@@ -233,7 +203,7 @@ fn a_returning_user_detects_other_writers() {
                 "it was changed"
             );
             c.files.close(d, Access::Write);
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
             b.files.open(d, Access::Write).await.expect("open");
             assert!(
                 !b.disks.acquire_disk(d, Some(&[c.me()])).await.expect("take_disk"),
@@ -250,10 +220,8 @@ fn a_returning_user_detects_other_writers() {
 /// recorded. The guest resumed with memory newer than its disk.
 #[test]
 fn a_returning_user_detects_a_rollback() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 * MIB, async |env, _| {
+        let a = mount(env, "a").await;
         let d = while_serving(a.serve(), async {
             let d = disk(&a, "d", MIB).await;
             a.disks.snapshot(d, b"s").await.expect("snapshot");
@@ -263,7 +231,7 @@ fn a_returning_user_detects_a_rollback() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        on_two_hosts(&env, async |b, _| {
+        on_two_hosts(env, async |b, _| {
             b.files.open(d, Access::Write).await.expect("open");
             b.data.read(d, 0, 10).await.expect("read");
             b.files.close(d, Access::Write);
@@ -280,10 +248,8 @@ fn a_returning_user_detects_a_rollback() {
 /// before that host had mounted.
 #[test]
 fn a_volume_knows_its_past_incarnations() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
+    on_volume(512 * MIB, async |env, _| {
+        on_two_hosts(env, async |a, b| {
             let next = |incarnation: Holder| Holder {
                 incarnation: Incarnation(incarnation.incarnation.0 + 1),
                 ..incarnation
@@ -295,7 +261,7 @@ fn a_volume_knows_its_past_incarnations() {
             assert!(!b.has_had_incarnation(free), "unused slot");
         })
         .await;
-        let c = mount(&env, "c").await;
+        let c = mount(env, "c").await;
         let before = Holder { incarnation: Incarnation(c.me().incarnation.0 - 1), ..c.me() };
         then_unmount(&c, async { assert!(c.has_had_incarnation(before)) }).await;
     });
@@ -304,29 +270,24 @@ fn a_volume_knows_its_past_incarnations() {
 /// A backing chain could silently grow too long to read, which made the whole disk unreadable.
 #[test]
 fn a_snapshot_beyond_the_chain_limit_is_refused() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", MIB).await;
-            let mut refused = None;
-            for n in 0..1100u64 {
-                if n.is_multiple_of(100) {
-                    put(a, d, n * 512, &[n as u8; 512]).await;
-                }
-                if let Err(e) = a.disks.snapshot(d, format!("s{n}").as_bytes()).await {
-                    refused = Some((n, e.kind));
-                    break;
-                }
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", MIB).await;
+        let mut refused = None;
+        for n in 0..1100u64 {
+            if n.is_multiple_of(100) {
+                put(a, d, n * 512, &[n as u8; 512]).await;
             }
-            assert_eq!(refused, Some((1024, Kind::TooManyLinks)));
-            a.disks.delete_snapshot(d, b"s500").await.expect("delete_snapshot");
-            // The merge makes room for another layer.
-            sleep(&env, 30_000).await;
-            a.disks.snapshot(d, b"one more").await.expect("snapshot");
-            assert_eq!(b.data.read(d, 1000 * 512, 512).await.expect("read"), [1000u64 as u8; 512]);
-        })
-        .await;
+            if let Err(e) = a.disks.snapshot(d, format!("s{n}").as_bytes()).await {
+                refused = Some((n, e.kind));
+                break;
+            }
+        }
+        assert_eq!(refused, Some((1024, Kind::TooManyLinks)));
+        a.disks.delete_snapshot(d, b"s500").await.expect("delete_snapshot");
+        // The merge makes room for another layer.
+        sleep(env, 30_000).await;
+        a.disks.snapshot(d, b"one more").await.expect("snapshot");
+        assert_eq!(b.data.read(d, 1000 * 512, 512).await.expect("read"), [1000u64 as u8; 512]);
     });
 }
 
@@ -334,23 +295,18 @@ fn a_snapshot_beyond_the_chain_limit_is_refused() {
 /// disk from ever being freed.
 #[test]
 fn a_snapshot_racing_with_deletion_leaks_nothing() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            for pause in 0..40 {
-                let d = disk(a, "d", MIB).await;
-                put(a, d, 0, &pattern(100_000, 1)).await;
-                a.disks.snapshot(d, b"one").await.expect("snapshot");
-                a.dirs.unlink(a.root(), b"d").await.expect("unlink");
-                sleep(&env, pause).await;
-                let late = b.disks.snapshot(d, b"late").await.expect_err("it is gone");
-                assert!(matches!(late.kind, Kind::NotFound | Kind::Stale), "{late}");
-            }
-            sleep(&env, 65_000).await;
-            check_mounted(&env).await;
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        for pause in 0..40 {
+            let d = disk(a, "d", MIB).await;
+            put(a, d, 0, &pattern(100_000, 1)).await;
+            a.disks.snapshot(d, b"one").await.expect("snapshot");
+            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+            sleep(env, pause).await;
+            let late = b.disks.snapshot(d, b"late").await.expect_err("it is gone");
+            assert!(matches!(late.kind, Kind::NotFound | Kind::Stale), "{late}");
+        }
+        sleep(env, 65_000).await;
+        check_mounted(env).await;
     });
 }
 
@@ -358,22 +314,17 @@ fn a_snapshot_racing_with_deletion_leaks_nothing() {
 /// appears while the disk is being freed.
 #[test]
 fn a_deleted_disk_that_is_still_open_takes_no_snapshot() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", MIB).await;
-            a.files.open(d, Access::Write).await.expect("open");
-            put(a, d, 0, b"mine").await;
-            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
-            for host in [a, b] {
-                let late = host.disks.snapshot(d, b"late").await.expect_err("it has no name");
-                assert_eq!(late.kind, Kind::NotFound, "{late}");
-            }
-            assert_eq!(a.data.read(d, 0, 4).await.expect("it is open"), b"mine");
-            a.files.close(d, Access::Write);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let d = disk(a, "d", MIB).await;
+        a.files.open(d, Access::Write).await.expect("open");
+        put(a, d, 0, b"mine").await;
+        a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+        for host in [a, b] {
+            let late = host.disks.snapshot(d, b"late").await.expect_err("it has no name");
+            assert_eq!(late.kind, Kind::NotFound, "{late}");
+        }
+        assert_eq!(a.data.read(d, 0, 4).await.expect("it is open"), b"mine");
+        a.files.close(d, Access::Write);
     });
 }
 
@@ -391,10 +342,8 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
         },
     ];
     for change in changes {
-        let (env, time, lun) = env_with_lun(64 * MIB);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        on_volume(64 * MIB, async |env, lun| {
+            let a = mount(env, "a").await;
             let (d, plain) = then_unmount(&a, async {
                 let plain = a.dirs.create(a.root(), b"plain", file()).await.expect("create").id;
                 put(&a, plain, 0, &pattern(10_000, 1)).await;
@@ -402,8 +351,8 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
             })
             .await;
             env.fence.release_liveness_lock(a.slot());
-            let a = mount(&env, "a").await;
-            damage(&lun, &a, d, |inode| change(inode, d, plain));
+            let a = mount(env, "a").await;
+            damage(lun, &a, d, |inode| change(inode, d, plain));
             then_unmount(&a, async {
                 // A read needs no user, and must not return the other file.
                 assert!(a.data.read(d, 0, 4096).await.map_or(true, |read| read == [0; 4096]));
@@ -430,10 +379,8 @@ fn a_disk_with_a_wrong_top_or_user_is_an_error() {
 /// layers, and a guest read zeroes instead of data.
 #[test]
 fn a_map_that_points_into_another_layer_is_an_error() {
-    let (env, time, lun) = env_with_lun(256 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 * MIB, async |env, lun| {
+        let a = mount(env, "a").await;
         let (d, [lower, upper]) = then_unmount(&a, async {
             let d = disk(&a, "d", 100 * EXTENT).await;
             for (layer, name) in [b"lower", b"upper"].into_iter().enumerate() {
@@ -448,9 +395,9 @@ fn a_map_that_points_into_another_layer_is_an_error() {
         })
         .await;
         let mut map = None;
-        damage(&lun, &a, upper, |inode| map = Some(inode.content.clone()));
-        damage(&lun, &a, lower, |inode| inode.content = map.expect("it has one"));
-        let a = mount(&env, "a").await;
+        damage(lun, &a, upper, |inode| map = Some(inode.content.clone()));
+        damage(lun, &a, lower, |inode| inode.content = map.expect("it has one"));
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             let read = a.data.read(d, EXTENT, 4096).await.map(drop);
             let error = read.expect_err("foreign node");
@@ -541,36 +488,31 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
 fn a_random_history_matches_the_model() {
     let seeds = std::env::var("LUNFS_DISK_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(4) {
-        let (env, time) = env(1024 * MIB);
-        block_on(&time, async {
-            mkfs(&env).await;
-            on_two_hosts(&env, async |a, b| {
-                let mut rng = Lcg(seed);
-                let id = disk(a, "d", 4 * EXTENT).await;
-                let bytes = vec![0; 4 * EXTENT as usize];
-                let first = Model { id, bytes, snapshots: BTreeMap::new() };
-                let mut disks = BTreeMap::from([("d".to_owned(), first)]);
-                for n in 0..150 {
-                    let v = if rng.below(3) == 0 { b } else { a };
-                    step(v, &mut rng, &mut disks, n).await;
-                    let at = rng.below(disks.len() as u64) as usize;
-                    let (name, model) = disks.iter().nth(at).expect("nth");
-                    let other = if rng.below(2) == 0 { a } else { b };
-                    let found = self::bytes(other, model.id).await;
-                    let wrong = first_difference(&found, &model.bytes);
-                    assert_eq!(wrong, None, "seed {seed}, step {n}: first wrong byte of {name}");
-                    assert_eq!(found.len(), model.bytes.len(), "seed {seed}, step {n}: {name}");
+        on_shared_volume(1024 * MIB, async |_, _, a, b| {
+            let mut rng = Lcg(seed);
+            let id = disk(a, "d", 4 * EXTENT).await;
+            let bytes = vec![0; 4 * EXTENT as usize];
+            let first = Model { id, bytes, snapshots: BTreeMap::new() };
+            let mut disks = BTreeMap::from([("d".to_owned(), first)]);
+            for n in 0..150 {
+                let v = if rng.below(3) == 0 { b } else { a };
+                step(v, &mut rng, &mut disks, n).await;
+                let at = rng.below(disks.len() as u64) as usize;
+                let (name, model) = disks.iter().nth(at).expect("nth");
+                let other = if rng.below(2) == 0 { a } else { b };
+                let found = self::bytes(other, model.id).await;
+                let wrong = first_difference(&found, &model.bytes);
+                assert_eq!(wrong, None, "seed {seed}, step {n}: first wrong byte of {name}");
+                assert_eq!(found.len(), model.bytes.len(), "seed {seed}, step {n}: {name}");
+            }
+            for (name, model) in &disks {
+                for (snapshot, bytes) in &model.snapshots {
+                    let copy = format!("copy-{name}-{snapshot}");
+                    let copy = clone(a, model.id, Some(snapshot), &copy).await;
+                    let found = self::bytes(a, copy).await;
+                    assert!(found == *bytes, "seed {seed}: {name}@{snapshot}");
                 }
-                for (name, model) in &disks {
-                    for (snapshot, bytes) in &model.snapshots {
-                        let copy = format!("copy-{name}-{snapshot}");
-                        let copy = clone(a, model.id, Some(snapshot), &copy).await;
-                        let found = self::bytes(a, copy).await;
-                        assert!(found == *bytes, "seed {seed}: {name}@{snapshot}");
-                    }
-                }
-            })
-            .await;
+            }
         });
     }
 }

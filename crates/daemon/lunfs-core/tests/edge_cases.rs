@@ -14,10 +14,8 @@ use lunfs_format::{
 /// expired.
 #[test]
 fn punching_a_huge_sparse_file_is_fast() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"sparse", file()).await.expect("create").id;
             let size = 1 << 46;
@@ -43,10 +41,8 @@ fn punching_a_huge_sparse_file_is_fast() {
 /// out of space.
 #[test]
 fn zeroing_keeps_preallocated_space() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"thick", file()).await.expect("create").id;
             let whole = Fallocate::Allocate { keep_size: false };
@@ -68,17 +64,15 @@ fn zeroing_keeps_preallocated_space() {
 /// file then exposed that data instead of zeroes.
 #[test]
 fn a_crash_leaves_no_data_beyond_the_end_of_a_file() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(512 << 20, async |env, _| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&b], async {
             let id = served(&[&a], async {
                 let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
                 a.data.fsync(id).await.expect("fsync");
                 a.data.write(id, 0, pattern(11 << 20, 1)).await.expect("write");
-                sleep(&env, 200).await;
+                sleep(env, 200).await;
                 id
             })
             .await;
@@ -98,12 +92,10 @@ fn a_crash_leaves_no_data_beyond_the_end_of_a_file() {
 #[test]
 fn an_unmounting_host_keeps_releasing_locks() {
     for round in 0..4 {
-        let (env, time) = env(256 << 20);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        on_volume(256 << 20, async |env, _| {
+            let a = mount(env, "a").await;
             let scenario = async {
-                let b = mount(&env, "b").await;
+                let b = mount(env, "b").await;
                 let dir = served(&[&b], async {
                     let dir =
                         b.dirs.create(b.root(), b"dir", directory()).await.expect("create").id;
@@ -115,22 +107,22 @@ fn an_unmounting_host_keeps_releasing_locks() {
                 env.fence.release_liveness_lock(b.slot());
                 drop(b);
                 // `a` recovers `b` and keeps the lock of its orphan list.
-                sleep(&env, 8000 + round * 50).await;
+                sleep(env, 8000 + round * 50).await;
                 assert_eq!(a.counters().takeovers, 1);
-                let b = mount(&env, "b").await;
+                let b = mount(env, "b").await;
                 served(&[&b], async {
                     // Holds the directory and waits for the orphan list.
                     let other = b.dirs.unlink(dir, b"f");
                     let mine = async {
-                        sleep(&env, 20).await;
+                        sleep(env, 20).await;
                         a.dirs.create(dir, b"g", file()).await
                     };
                     let leave = async {
-                        sleep(&env, 40).await;
+                        sleep(env, 40).await;
                         a.unmount().await
                     };
                     let all = join(other, join(mine, leave));
-                    let (other, (_, left)) = within(&env, 60_000, all).await;
+                    let (other, (_, left)) = within(env, 60_000, all).await;
                     other.expect("unlinks");
                     left.expect("leaves");
                 })
@@ -144,19 +136,17 @@ fn an_unmounting_host_keeps_releasing_locks() {
 /// The first host to find a damaged inode kept its lock, and all others hung instead of failing.
 #[test]
 fn a_damaged_file_is_an_error_on_every_host() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (_, id) = create_and_unmount(&env).await;
+    on_volume(256 << 20, async |env, lun| {
+        let (_, id) = create_and_unmount(env).await;
         lun.put(id.addr.plus(1).offset() + 512, &[0xAB; 512]);
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&a, &b], async {
             for v in [&a, &b, &a] {
-                let result = within(&env, 60_000, v.files.getattr(id)).await;
+                let result = within(env, 60_000, v.files.getattr(id)).await;
                 assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
                 let set = SetAttr { mode: Some(0), ..SetAttr::default() };
-                let result = within(&env, 60_000, v.files.setattr(id, set)).await;
+                let result = within(env, 60_000, v.files.setattr(id, set)).await;
                 assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
             }
         })
@@ -169,10 +159,8 @@ fn a_damaged_file_is_an_error_on_every_host() {
 #[test]
 fn a_map_with_an_invalid_address_is_an_error() {
     for block in [5, 1 << 39, 2, 3] {
-        let (env, time, lun) = env_with_lun(256 << 20);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        on_volume(256 << 20, async |env, lun| {
+            let a = mount(env, "a").await;
             let id = then_unmount(&a, async {
                 let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
                 a.data.write(id, 0, pattern(300_000, 1)).await.expect("write");
@@ -180,7 +168,7 @@ fn a_map_with_an_invalid_address_is_an_error() {
             })
             .await;
             env.fence.release_liveness_lock(a.slot());
-            damage(&lun, &a, id, |inode| {
+            damage(lun, &a, id, |inode| {
                 let Content::Tree(Tree::Inline(node)) = &mut inode.content else { panic!("a map") };
                 let mut entry =
                     lunfs_format::MapEntry::decode(&node.entries[1].1).expect("an entry");
@@ -197,7 +185,7 @@ fn a_map_with_an_invalid_address_is_an_error() {
                 entry.runs[0].start = block;
                 node.entries[1].1 = entry.encode()[..].into();
             });
-            let a = mount(&env, "a").await;
+            let a = mount(env, "a").await;
             served(&[&a], async {
                 let set = SetAttr { size: Some(10), ..SetAttr::default() };
                 let cut = a.files.setattr(id, set).await;
@@ -206,7 +194,7 @@ fn a_map_with_an_invalid_address_is_an_error() {
                 assert!(found, "{block}");
                 let id = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
                 a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-                sleep(&env, 20_000).await;
+                sleep(env, 20_000).await;
                 a.data.write(id, 0, pattern(300_000, 1)).await.expect("write");
                 a.data.fsync(id).await.expect("fsync");
             })
@@ -218,10 +206,8 @@ fn a_map_with_an_invalid_address_is_an_error() {
 /// The rename retried the lookup of its target for ever.
 #[test]
 fn a_rename_over_a_dangling_name_fails() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = then_unmount(&a, async {
             let id = a.dirs.create(a.root(), b"gone", file()).await.expect("create").id;
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
@@ -230,11 +216,11 @@ fn a_rename_over_a_dangling_name_fails() {
         .await;
         env.fence.release_liveness_lock(a.slot());
         lun.put(id.addr.offset(), &[0; 512]);
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let root = a.root();
             let over = a.dirs.rename(root, b"f", root, b"gone", RenameMode::Replace);
-            let result = within(&env, 60_000, over).await;
+            let result = within(env, 60_000, over).await;
             assert_eq!(result.expect_err("damaged").kind, Kind::Corrupt);
         })
         .await;
@@ -245,11 +231,9 @@ fn a_rename_over_a_dangling_name_fails() {
 /// slot.
 #[test]
 fn orphans_of_an_unmounted_host_are_freed() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&a], async {
             let before = then_unmount(&b, async {
                 b.dirs.create(b.root(), b"other", file()).await.expect("create");
@@ -263,7 +247,7 @@ fn orphans_of_an_unmounted_host_are_freed() {
             })
             .await;
             env.fence.release_liveness_lock(b.slot());
-            sleep(&env, 200_000).await;
+            sleep(env, 200_000).await;
             a.store.space().await.expect("space");
             let after = a.store.space().await.expect("space").free;
             assert!(after + 100 > before, "{before} before, {after} after");
@@ -275,10 +259,8 @@ fn orphans_of_an_unmounted_host_are_freed() {
 /// All extended attributes were freed in one transaction of unbounded size.
 #[test]
 fn a_file_with_many_attributes_can_be_deleted() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             a.dirs.create(a.root(), b"first", file()).await.expect("create");
             a.sync().await.expect("sync");
@@ -293,7 +275,7 @@ fn a_file_with_many_attributes_can_be_deleted() {
                     .expect("set_xattr");
             }
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-            sleep(&env, 30_000).await;
+            sleep(env, 30_000).await;
             assert_eq!(a.store.space().await.expect("space").free, before);
         })
         .await;
@@ -304,10 +286,8 @@ fn a_file_with_many_attributes_can_be_deleted() {
 /// journal, so the volume could never be mounted again.
 #[test]
 fn a_full_volume_whose_hosts_died_can_be_mounted() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         let last = served(&[&a], async {
             for i in 0.. {
                 let name = format!("f{i}");
@@ -324,7 +304,7 @@ fn a_full_volume_whose_hosts_died_can_be_mounted() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         assert_eq!(b.slot(), a.slot(), "there is one journal");
         then_unmount(&b, async {
             let name = format!("f{last}");
@@ -335,7 +315,7 @@ fn a_full_volume_whose_hosts_died_can_be_mounted() {
             b.dirs.unlink(b.root(), name.as_bytes()).await.expect("unlink");
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -355,11 +335,9 @@ async fn exhaust_space(a: &Volume, size: usize) -> u32 {
 /// deleted blocks were still being freed.
 #[test]
 fn space_of_just_deleted_files_is_available() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(256 << 20, async |env, _| {
         let size = 16 << 20;
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         let files = served(&[&a], async {
             let files = exhaust_space(&a, size).await;
             a.sync().await.expect("sync");
@@ -367,7 +345,7 @@ fn space_of_just_deleted_files_is_available() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         served(&[&a], async {
             for i in 0..files {
                 let name = format!("f{i} of {size}");
@@ -386,10 +364,8 @@ fn space_of_just_deleted_files_is_available() {
 /// `df` reported space as available that only metadata may use.
 #[test]
 fn the_metadata_reserve_is_free_but_not_available() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             exhaust_space(&a, 1 << 20).await;
             exhaust_space(&a, 4096).await;
@@ -407,10 +383,8 @@ fn the_metadata_reserve_is_free_but_not_available() {
 /// host's orphan list, the orphans leaked.
 #[test]
 fn a_damaged_lock_is_not_a_deleted_file() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.fsync(id).await.expect("fsync");
@@ -421,7 +395,7 @@ fn a_damaged_lock_is_not_a_deleted_file() {
         let mut lock = lun.get(id.addr.offset(), 512);
         lock[100] ^= 4;
         lun.put(id.addr.offset(), &lock);
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         served(&[&b], async {
             for error in
                 [b.files.getattr(id).await.err(), b.data.write(id, 0, vec![1; 10]).await.err()]
@@ -447,10 +421,8 @@ fn lock_at(lun: &MemoryLun, volume: VolumeId, at: BlockNo) -> Lock {
 /// repeated there, and a stale handle could have matched.
 #[test]
 fn an_orphan_list_is_born_after_earlier_objects_at_its_address() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let sb = a.superblock();
             let geometry = sb.geometry();
@@ -462,14 +434,14 @@ fn an_orphan_list_is_born_after_earlier_objects_at_its_address() {
             header.version.count = 40;
             let bytes = header.encode(sb.volume, at);
             lun.put(at.offset(), &bytes[..]);
-            let mut lock = lock_at(&lun, sb.volume, group);
+            let mut lock = lock_at(lun, sb.volume, group);
             lock.lvb = Lvb {
                 version: header.version,
                 checksum: lunfs_format::stored_checksum(&bytes[..]),
             };
             lun.put(group.offset(), &lock.encode(sb.volume, group)[..]);
-            let b = mount(&env, "b").await;
-            let lock = lock_at(&lun, sb.volume, group.plus(JOURNAL_ORPHANS));
+            let b = mount(env, "b").await;
+            let lock = lock_at(lun, sb.volume, group.plus(JOURNAL_ORPHANS));
             assert_eq!(lock.holder, Some(b.me()));
             assert!(lock.generation.birth > 40, "{}", lock.generation);
         })
@@ -489,10 +461,8 @@ fn an_orphan_list_replaces_an_uncommitted_create() {
 }
 
 fn join_over_uncommitted_create(mode: LockMode) {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let (sb, geometry) = (a.superblock().clone(), a.superblock().geometry());
         // The next host takes the last empty group, the one before our journal.
         let orphans = geometry.group_start(sb.group_count - 2).plus(JOURNAL_ORPHANS);
@@ -517,8 +487,8 @@ fn join_over_uncommitted_create(mode: LockMode) {
         let at = orphans.plus(1);
         lun.put(at.offset(), &inode.encode(sb.volume, at)[..]);
         served(&[&a], async {
-            let b = mount(&env, "b").await;
-            let lock = lock_at(&lun, sb.volume, orphans);
+            let b = mount(env, "b").await;
+            let lock = lock_at(lun, sb.volume, orphans);
             assert_eq!(lock.holder, Some(b.me()));
             assert_eq!(lock.generation.birth, 2, "same birth as the leftover lock");
             served(&[&b], async {
@@ -548,14 +518,12 @@ fn a_slow_read_does_not_count_as_silence() {
 /// A mount silently retried the first free slot for ever.
 #[test]
 fn mount_fails_when_no_slot_is_writable() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
         lun.set_rule(|request| (request.op == Op::CompareAndWrite).then_some(Fault::Fail));
-        let refused = lunfs_testkit::mount(&env, "a").await.err().expect("no slot");
+        let refused = lunfs_testkit::mount(env, "a").await.err().expect("no slot");
         assert_eq!(refused.kind, Kind::Io);
         assert!(refused.to_string().contains("cannot be written"), "{refused}");
         lun.clear_rules();
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }

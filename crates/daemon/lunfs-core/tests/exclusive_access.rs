@@ -89,22 +89,20 @@ fn a_volume_mounted_on_another_machine_is_not_overwritten() {
 
 #[test]
 fn a_volume_being_overwritten_cannot_be_mounted() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        assert!(refusal(&env, true).await.is_some_and(|why| why.contains("uses slot 0")));
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
+        assert!(refusal(env, true).await.is_some_and(|why| why.contains("uses slot 0")));
         // The death of a local host is known at once.
         env.fence.release_liveness_lock(a.slot());
         let began = env.clock.now();
         let identity = Identity::default();
-        let alone = exclude_hosts(&env, &identity, false).await.expect("no live host");
+        let alone = exclude_hosts(env, &identity, false).await.expect("no live host");
         assert!(env.clock.now().since(began).as_secs() < 1);
-        let late = lunfs_testkit::mount(&env, "b").await.err().expect("there is no slot");
+        let late = lunfs_testkit::mount(env, "b").await.err().expect("there is no slot");
         assert_eq!(late.kind, Kind::Busy);
-        mkfs(&env).await;
+        mkfs(env).await;
         drop(alone);
-        mount(&env, "b").await;
+        mount(env, "b").await;
     });
 }
 

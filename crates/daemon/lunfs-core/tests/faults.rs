@@ -13,10 +13,8 @@ use lunfs_format::{Heartbeat, HeartbeatState, SECTOR, SlotNo, VolumeId, kind};
 /// The cache contents are unknown after a failed flush, so nothing more may be acknowledged.
 #[test]
 fn a_failed_flush_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
@@ -33,10 +31,8 @@ fn a_failed_flush_self_fences() {
 /// loss then discarded.
 #[test]
 fn a_failed_heartbeat_flush_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
@@ -45,7 +41,7 @@ fn a_failed_heartbeat_flush_self_fences() {
                 (request.op == Op::CompareAndWrite && request.at == slot)
                     .then_some(Fault::Unflushed)
             });
-            sleep(&env, 1_500).await;
+            sleep(env, 1_500).await;
             lun.clear_rules();
             a.data.fsync(id).await.expect_err("earlier writes may be lost");
         };
@@ -57,11 +53,9 @@ fn a_failed_heartbeat_flush_self_fences() {
 /// The same failure during a lock transfer.
 #[test]
 fn a_failed_lock_flush_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let other = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
@@ -73,8 +67,7 @@ fn a_failed_lock_flush_self_fences() {
                     .then_some(Fault::Unflushed)
             });
             // The fault hits the first change of the lock: `a` releases it or `b` acquires it.
-            let read =
-                select(Box::pin(b.data.read(id, 0, 100)), Box::pin(sleep(&env, 1_000))).await;
+            let read = select(Box::pin(b.data.read(id, 0, 100)), Box::pin(sleep(env, 1_000))).await;
             drop(read);
             lun.clear_rules();
             a.data.write(other, 0, pattern(10_000, 2)).await.expect_err("the host has self-fenced");
@@ -88,10 +81,8 @@ fn a_failed_lock_flush_self_fences() {
 /// A failed write may still land.
 #[test]
 fn a_failed_write_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             lun.set_rule(|request| (request.op == Op::Write).then_some(Fault::Fail));
@@ -108,10 +99,8 @@ fn a_failed_write_self_fences() {
 /// Heartbeats continue, so other hosts would wait for this host's locks for ever.
 #[test]
 fn a_hung_doorbell_scan_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let geometry = a.superblock().geometry();
         let (slot, len) = (geometry.slot_offset(a.slot()), geometry.slot_len());
         let began = env.clock.now();
@@ -129,12 +118,10 @@ fn a_hung_doorbell_scan_self_fences() {
 /// Heartbeats and doorbell scans continue, but no lock can be released without a commit.
 #[test]
 fn a_hung_commit_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
-            hang_records(&lun);
+            hang_records(lun);
             let began = env.clock.now();
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("is only in memory").id;
             a.data.fsync(id).await.expect_err("the record hangs");
@@ -149,16 +136,14 @@ fn a_hung_commit_self_fences() {
 /// All requests fail for ten seconds; the host then resumes.
 #[test]
 fn a_temporary_path_failure_only_expires_the_lease() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.sync().await.expect("sync");
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             lun.set_rule(|_| Some(Fault::Fail));
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             assert!(a.is_lease_expired());
             lun.clear_rules();
             a.files.getattr(id).await.expect("works again");
@@ -172,11 +157,9 @@ fn a_temporary_path_failure_only_expires_the_lease() {
 /// held the lock while the next holder wrote.
 #[test]
 fn a_lock_release_that_stays_in_doubt_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(100, 1)).await.expect("write");
@@ -195,7 +178,7 @@ fn a_lock_release_that_stays_in_doubt_self_fences() {
                 _ => None,
             });
             b.data.write(id, 0, pattern(100, 3)).await.expect("write");
-            sleep(&env, 3_000).await;
+            sleep(env, 3_000).await;
         };
         let both = join(a.serve(), select(Box::pin(b.serve()), Box::pin(scenario)));
         let (stopped, _) = both.await;
@@ -208,11 +191,9 @@ fn a_lock_release_that_stays_in_doubt_self_fences() {
 /// holder wrote. Found by `lunfs-model`.
 #[test]
 fn an_unverifiable_miscompare_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(100, 1)).await.expect("write");
@@ -231,7 +212,7 @@ fn an_unverifiable_miscompare_self_fences() {
                 _ => None,
             });
             b.data.write(id, 0, pattern(100, 3)).await.expect("write");
-            sleep(&env, 3_000).await;
+            sleep(env, 3_000).await;
         };
         let both = join(a.serve(), select(Box::pin(b.serve()), Box::pin(scenario)));
         let (stopped, _) = both.await;
@@ -250,17 +231,15 @@ fn frees_slot(request: &Request, of: VolumeId, slot: SlotNo) -> bool {
 /// reported an illegal change.
 #[test]
 fn a_slot_freed_in_doubt_may_be_reused_at_once() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, of) = (a.slot(), a.superblock().volume);
         let follow = async {
             while lun.stats().in_doubt == 0 {
-                sleep(&env, 10).await;
+                sleep(env, 10).await;
             }
             env.fence.release_liveness_lock(slot);
-            let c = mount(&env, "c").await;
+            let c = mount(env, "c").await;
             assert_eq!(c.slot(), slot);
             c
         };
@@ -285,10 +264,8 @@ fn a_slot_freed_in_doubt_may_be_reused_at_once() {
 /// unmount knew of its own success, and reported an illegal change.
 #[test]
 fn a_heartbeat_overtaken_by_unmount_is_harmless() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, of) = (a.slot(), a.superblock().volume);
         let at = a.superblock().geometry().slot_offset(slot);
         let leave = async {
@@ -300,7 +277,7 @@ fn a_heartbeat_overtaken_by_unmount_is_harmless() {
                 matches.then_some(Fault::InDoubt { lands: is_free, after })
             });
             while lun.stats().in_doubt == 0 {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
             }
             a.unmount().await.expect("a clean end");
         };
@@ -312,10 +289,8 @@ fn a_heartbeat_overtaken_by_unmount_is_harmless() {
 /// lease was never renewed and the unmount hung.
 #[test]
 fn unmount_ends_although_its_last_write_stalls() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, of) = (a.slot(), a.superblock().volume);
         let scenario = async {
             let after = Duration::from_secs(6);
@@ -338,29 +313,27 @@ fn unmount_ends_although_its_last_write_stalls() {
 /// durable. The journal of a free slot is never replayed.
 #[test]
 fn a_record_in_flight_survives_unmount() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let leave = async {
             a.dirs.create(a.root(), b"first", file()).await.expect("create");
             a.sync().await.expect("sync");
             let checkpoints = a.counters().checkpoints;
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             assert!(a.counters().checkpoints > checkpoints, "the ring has no other record");
             lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
-            let [record] = within(&env, 2000, lun.wait_held()).await;
+            let [record] = within(env, 2000, lun.wait_held()).await;
             let mut unmount = a.unmount();
-            let early = select(&mut unmount, Box::pin(sleep(&env, 1000))).await;
+            let early = select(&mut unmount, Box::pin(sleep(env, 1000))).await;
             assert!(matches!(early, Either::Right(_)), "the unmount has not awaited the record");
             lun.release(&record);
             unmount.await.expect("unmount");
         };
         assert_eq!(join(a.serve(), leave).await.0, StopReason::Unmounted);
         env.fence.release_liveness_lock(a.slot());
-        check_clean(&env).await;
-        let b = mount(&env, "b").await;
+        check_clean(env).await;
+        let b = mount(env, "b").await;
         while_serving(b.serve(), b.dirs.lookup(b.root(), b"f")).await.expect("it survives");
     });
 }
@@ -369,10 +342,8 @@ fn a_record_in_flight_survives_unmount() {
 /// beyond the old end had not been flushed.
 #[test]
 fn truncated_data_does_not_return_after_a_power_loss() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let root = a.root();
         while_serving(a.serve(), async {
             let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
@@ -383,14 +354,14 @@ fn truncated_data_does_not_return_after_a_power_loss() {
                 .await
                 .expect("setattr");
             a.data.fsync(id).await.expect("fsync");
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             a.data.write(id, 2000, vec![8; 10]).await.expect("write");
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
         })
         .await;
         lun.lose_power();
         env.fence.release_liveness_lock(SlotNo(0));
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         while_serving(b.serve(), async {
             let id = b.dirs.lookup(root, b"f").await.expect("synced data survives").id;
             let found = b.data.read(id, 0, 4096).await.expect("read");
@@ -404,30 +375,28 @@ fn truncated_data_does_not_return_after_a_power_loss() {
 /// journal as empty would lose synced changes.
 #[test]
 fn a_journal_without_its_newest_header_is_not_treated_as_empty() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
         // An earlier incarnation makes the other header valid.
-        let first = mount(&env, "a").await;
+        let first = mount(env, "a").await;
         then_unmount(&first, async {}).await;
         env.fence.release_liveness_lock(first.slot());
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         assert_eq!(a.slot(), first.slot());
         let root = a.root();
         let b = while_serving(a.serve(), async {
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
             a.data.fsync(id).await.expect("fsync");
             b
         })
         .await;
-        let headers = journal_headers(&lun, &a);
+        let headers = journal_headers(lun, &a);
         assert!(headers.len() == 2, "{headers:?}");
         let newest = headers.into_iter().max_by_key(|(_, header)| header.version.count);
         lun.put(newest.expect("two").0.offset(), &[0x55; 512]);
         env.fence.release_liveness_lock(a.slot());
         while_serving(b.serve(), async {
-            sleep(&env, 20_000).await;
+            sleep(env, 20_000).await;
             // The records identify the incarnation.
             assert_eq!(b.counters().takeovers, 1);
             b.dirs.lookup(root, b"f").await.expect("synced data survives");
@@ -438,20 +407,18 @@ fn a_journal_without_its_newest_header_is_not_treated_as_empty() {
 
 #[test]
 fn a_damaged_slot_is_neither_claimed_nor_joined() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let slot = a.superblock().geometry().slot_offset(a.slot());
-        let b = while_serving(a.serve(), async { mount(&env, "b").await }).await;
+        let b = while_serving(a.serve(), async { mount(env, "b").await }).await;
         let mut bytes = lun.get(slot, 512);
         bytes[100] ^= 1;
         lun.put(slot, &bytes);
         env.fence.release_liveness_lock(a.slot());
         while_serving(b.serve(), async {
-            sleep(&env, 60_000).await;
+            sleep(env, 60_000).await;
             assert_eq!(b.counters().takeovers + b.counters().claims_handed_back, 0);
-            let c = mount(&env, "c").await;
+            let c = mount(env, "c").await;
             assert!(c.slot() != a.slot() && c.slot() != b.slot());
             assert_eq!(lun.get(slot, 512), bytes);
         })
@@ -463,13 +430,11 @@ fn a_damaged_slot_is_neither_claimed_nor_joined() {
 /// that lock could never release it.
 #[test]
 fn an_interrupted_deletion_is_finished_by_another_host() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let root = a.root();
         let b = while_serving(a.serve(), async {
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
             a.sync().await.expect("sync");
@@ -478,28 +443,26 @@ fn an_interrupted_deletion_is_finished_by_another_host() {
                 (request.op == Op::CompareAndWrite && request.at == lock).then_some(Fault::Hang)
             });
             a.dirs.unlink(root, b"f").await.expect("unlink");
-            sleep(&env, 1_000).await;
+            sleep(env, 1_000).await;
             b
         })
         .await;
         lun.clear_rules();
         env.fence.release_liveness_lock(a.slot());
         then_unmount(&b, async {
-            wait_for_takeovers(&env, &b, 1).await;
-            sleep(&env, 10_000).await;
+            wait_for_takeovers(env, &b, 1).await;
+            sleep(env, 10_000).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 /// No process holds a liveness lock on the copy, so its hosts are dead there.
 #[test]
 fn a_copy_of_a_mounted_image_is_recovered() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let root = a.root();
         while_serving(a.serve(), async {
             let id = a.dirs.create(root, b"f", file()).await.expect("create").id;
@@ -523,14 +486,12 @@ fn a_copy_of_a_mounted_image_is_recovered() {
 /// An unreadable first superblock failed the mount although the second copy was good.
 #[test]
 fn one_copy_of_the_superblock_is_enough() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
         lun.set_rule(|request| (request.op == Op::Read && request.at == 0).then_some(Fault::Fail));
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         then_unmount(&a, async {}).await;
         lun.set_rule(|request| (request.op == Op::Read).then_some(Fault::Fail));
-        let none = lunfs_core::read_superblock(&env).await.expect_err("nothing can be read");
+        let none = lunfs_core::read_superblock(env).await.expect_err("nothing can be read");
         assert_eq!(none.kind, lunfs_core::Kind::Io);
     });
 }
@@ -540,40 +501,33 @@ fn one_copy_of_the_superblock_is_enough() {
 /// lock. When it died too, the first host used its cached empty list, and the orphans leaked.
 #[test]
 fn an_orphan_list_held_by_a_recovering_host_is_not_recreated() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            lun.set_rule(|request| request.writes(kind::JOURNAL_HEADER).then_some(Fault::Hang));
-            let joined = select(Box::pin(mount(&env, "b")), Box::pin(sleep(&env, 2_000))).await;
-            assert!(matches!(joined, Either::Right(_)), "it has no header");
-            drop(joined);
-            lun.clear_rules();
-            let hosts = a.hosts().await.expect("hosts");
-            let dead = hosts.iter().find(|host| !host.is_self).expect("it began to join").slot;
-            env.fence.release_liveness_lock(dead);
-            sleep(&env, 10_000).await;
-            assert_eq!(a.counters().takeovers, 1);
-            let c = mount(&env, "c").await;
-            assert_eq!(c.slot(), dead, "it has a journal");
-            let before = a.store.space().await.expect("space").free;
-            let work = async {
-                let id = c.dirs.create(c.root(), b"f", file()).await.expect("create").id;
-                c.data.write(id, 0, pattern(8 << 20, 1)).await.expect("write");
-                c.files.open(id, Access::Write).await.expect("open");
-                c.dirs.unlink(c.root(), b"f").await.expect("unlink");
-                c.sync().await.expect("sync");
-            };
-            while_serving(c.serve(), work).await;
-            env.fence.release_liveness_lock(dead);
-            sleep(&env, 30_000).await;
-            assert_eq!(a.counters().takeovers, 2);
-            a.store.space().await.expect("space");
-            let after = a.store.space().await.expect("space").free;
-            assert!(after + 100 > before, "orphans leaked: {before}, {after}");
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(DEFAULT_SIZE, async |env, lun, a| {
+        lun.set_rule(|request| request.writes(kind::JOURNAL_HEADER).then_some(Fault::Hang));
+        let joined = select(Box::pin(mount(env, "b")), Box::pin(sleep(env, 2_000))).await;
+        assert!(matches!(joined, Either::Right(_)), "it has no header");
+        drop(joined);
+        lun.clear_rules();
+        let hosts = a.hosts().await.expect("hosts");
+        let dead = hosts.iter().find(|host| !host.is_self).expect("it began to join").slot;
+        env.fence.release_liveness_lock(dead);
+        sleep(env, 10_000).await;
+        assert_eq!(a.counters().takeovers, 1);
+        let c = mount(env, "c").await;
+        assert_eq!(c.slot(), dead, "it has a journal");
+        let before = a.store.space().await.expect("space").free;
+        let work = async {
+            let id = c.dirs.create(c.root(), b"f", file()).await.expect("create").id;
+            c.data.write(id, 0, pattern(8 << 20, 1)).await.expect("write");
+            c.files.open(id, Access::Write).await.expect("open");
+            c.dirs.unlink(c.root(), b"f").await.expect("unlink");
+            c.sync().await.expect("sync");
+        };
+        while_serving(c.serve(), work).await;
+        env.fence.release_liveness_lock(dead);
+        sleep(env, 30_000).await;
+        assert_eq!(a.counters().takeovers, 2);
+        a.store.space().await.expect("space");
+        let after = a.store.space().await.expect("space").free;
+        assert!(after + 100 > before, "orphans leaked: {before}, {after}");
     });
 }

@@ -61,15 +61,13 @@ async fn start(env: &Env, lun: &Rc<MemoryLun>, host: &Rc<Volume>, export: Export
 }
 
 fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
-    let (env, time, lun) = env_with_lun(64 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
+    on_volume(64 * MIB, async |env, lun| {
+        on_two_hosts(env, async |a, b| {
             let export = Export::new(a, &machine(1), snapshotted_disk(a).await, false).await;
-            scenario(&start(&env, &lun, a, export).await, b).await;
+            scenario(&start(env, lun, a, export).await, b).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -216,13 +214,11 @@ fn writes_go_on_while_a_half_full_log_is_flushed() {
 
 #[test]
 fn the_first_writes_of_a_guest_thread_outlive_its_daemon() {
-    let (env, time, lun) = env_with_lun(64 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (machine, dying) = (machine(1), mount(&env, "a").await);
+    on_volume(64 * MIB, async |env, lun| {
+        let (machine, dying) = (machine(1), mount(env, "a").await);
         let work = async {
             let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
-            let guest = start(&env, &lun, &dying, export).await;
+            let guest = start(env, lun, &dying, export).await;
             assert!(guest.write(0, B, 1).await && guest.write(B, B, 2).await);
             guest.flush().await;
             // An overwrite without an entry, a first write, and an overwrite of that.
@@ -233,7 +229,7 @@ fn the_first_writes_of_a_guest_thread_outlive_its_daemon() {
         };
         let disk = served(&[&dying], Box::pin(work)).await;
         env.fence.release_liveness_lock(dying.slot());
-        let next = mount(&env, "a").await;
+        let next = mount(env, "a").await;
         let resume = async {
             let export = Export::new(&next, &machine, disk, false).await;
             assert!(export.admits(1).await);
@@ -242,7 +238,7 @@ fn the_first_writes_of_a_guest_thread_outlive_its_daemon() {
             }
         };
         then_unmount(&next, Box::pin(resume)).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -302,19 +298,17 @@ fn no_flush_bypasses_the_core_while_another_export_has_the_loan() {
 
 /// Runs a scenario, after which the daemon dies. Returns the first byte that the guest then reads.
 fn first_byte_after_resuming(scenario: impl AsyncFnOnce(&Guest)) -> u8 {
-    let (env, time, lun) = env_with_lun(64 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (machine, dying) = (machine(1), mount(&env, "a").await);
+    on_volume(64 * MIB, async |env, lun| {
+        let (machine, dying) = (machine(1), mount(env, "a").await);
         let work = async {
             let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
-            let guest = start(&env, &lun, &dying, export).await;
+            let guest = start(env, lun, &dying, export).await;
             scenario(&guest).await;
             guest.disk
         };
         let disk = served(&[&dying], Box::pin(work)).await;
         env.fence.release_liveness_lock(dying.slot());
-        let next = mount(&env, "a").await;
+        let next = mount(env, "a").await;
         let resume = async {
             let export = Export::new(&next, &machine, disk, false).await;
             assert!(export.admits(1).await);

@@ -61,10 +61,8 @@ impl Guest {
 }
 
 fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| scenario(&Guest::new(&env, &lun, a).await, b).await).await;
+    on_shared_volume(DEFAULT_SIZE, async |env, lun, a, b| {
+        scenario(&Guest::new(env, lun, a).await, b).await;
     });
 }
 

@@ -167,10 +167,8 @@ fn a_wrong_bitmap_does_not_reallocate_held_inodes() {
 /// Replay would write the image over an unrelated block.
 #[test]
 fn an_image_with_a_mismatched_address_is_not_replayed() {
-    let (env, time, lun) = env_with_lun(64 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(64 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, volume) = (a.slot(), a.superblock().volume);
         served(&[&a], async {
             let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
@@ -178,7 +176,7 @@ fn an_image_with_a_mismatched_address_is_not_replayed() {
         })
         .await;
         env.fence.release_liveness_lock(slot);
-        let (at, _) = crate::support::journal_headers(&lun, &a)[0];
+        let (at, _) = crate::support::journal_headers(lun, &a)[0];
         let group = BlockNo(at.0 - at.0 % 1024);
         drop(a);
         let ring = (JOURNAL_RING..1024).map(|offset| group.plus(offset));
@@ -195,8 +193,8 @@ fn an_image_with_a_mismatched_address_is_not_replayed() {
             lun.put(at.offset(), &head.encode(volume, at)[..]);
         }
         let superblock = lun.get(0, BLOCK);
-        let b = mount(&env, "b").await;
-        served(&[&b], sleep(&env, 5000)).await;
+        let b = mount(env, "b").await;
+        served(&[&b], sleep(env, 5000)).await;
         assert_eq!(b.counters().takeovers, 0);
         assert!(b.counters().claims_handed_back > 0);
         assert_eq!(stored_checksum(&lun.get(0, BLOCK)), stored_checksum(&superblock));
@@ -205,10 +203,8 @@ fn an_image_with_a_mismatched_address_is_not_replayed() {
 
 #[test]
 fn a_journal_whose_tail_is_outside_its_ring_is_not_replayed() {
-    let (env, time, lun) = env_with_lun(64 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(64 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let volume = a.superblock().volume;
         served(&[&a], async {
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
@@ -216,14 +212,14 @@ fn a_journal_whose_tail_is_outside_its_ring_is_not_replayed() {
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        for (at, header) in crate::support::journal_headers(&lun, &a) {
+        for (at, header) in crate::support::journal_headers(lun, &a) {
             let forged = JournalHeader { tail_position: u64::MAX, ..header };
             lun.put(at.offset(), &forged.encode(volume, at)[..]);
         }
         assert_eq!(JOURNAL_HEADERS.len(), 2);
         drop(a);
-        let b = mount(&env, "b").await;
-        served(&[&b], sleep(&env, 5000)).await;
+        let b = mount(env, "b").await;
+        served(&[&b], sleep(env, 5000)).await;
         assert_eq!(b.counters().takeovers, 0);
         assert!(b.counters().claims_handed_back > 0);
     });

@@ -1,7 +1,5 @@
 //! Each host knows the free space that the others have left, at a cost that follows their changes.
 
-use std::rc::Rc;
-
 use futures_util::future::join;
 use lunfs_core::env::Env;
 use lunfs_core::{Fallocate, Kind, Space, Volume};
@@ -13,17 +11,9 @@ use crate::support::disks::*;
 use crate::support::*;
 
 const GIB: u64 = 1024 * MIB;
+const LARGE: u64 = 6 * GIB;
 /// A group has 4 MiB.
 const GROUPS_PER_GIB: u64 = 256;
-
-/// Runs a scenario on a volume of 6 GiB.
-fn on_large_volume(scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>)) {
-    let (env, time, lun) = env_with_lun(6 * GIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        scenario(&env, &lun).await;
-    });
-}
 
 async fn lazy_disk(host: &Volume, name: &str, size: u64) {
     let id = disk(host, name, size).await;
@@ -66,7 +56,7 @@ fn hide_entry(lun: &MemoryLun, slot: u64) {
 /// A query reread 64 groups, so another host needed 21 minutes for each TiB.
 #[test]
 fn another_host_sees_a_large_change_and_reads_only_its_groups() {
-    on_large_volume(async |env, _| {
+    on_volume(LARGE, async |env, _| {
         on_two_hosts(env, async |a, b| {
             lazy_disk(a, "first", 4 * GIB).await;
             sleep(env, 7000).await;
@@ -90,7 +80,7 @@ fn another_host_sees_a_large_change_and_reads_only_its_groups() {
 #[test]
 fn space_that_was_just_freed_is_not_refused_even_if_its_host_announces_nothing() {
     for is_announced in [true, false] {
-        on_large_volume(async |env, lun| {
+        on_volume(LARGE, async |env, lun| {
             hide_entry(lun, if is_announced { 9 } else { 0 });
             on_two_hosts(env, async |a, b| {
                 let thick = disk(b, "thick", MIB).await;
@@ -109,7 +99,7 @@ fn space_that_was_just_freed_is_not_refused_even_if_its_host_announces_nothing()
 /// Its entry looked current, so the refusal rested on counts that only the sweep would mend.
 #[test]
 fn space_is_not_refused_after_a_host_has_left_with_a_failed_announcement() {
-    on_large_volume(async |env, lun| {
+    on_volume(LARGE, async |env, lun| {
         let b = mount(env, "b").await;
         then_unmount(&b, async {
             let a = mount(env, "a").await;
@@ -131,7 +121,7 @@ fn space_is_not_refused_after_a_host_has_left_with_a_failed_announcement() {
 
 #[test]
 fn the_changes_of_a_host_that_announced_nothing_are_read_when_it_has_left() {
-    on_large_volume(async |env, lun| {
+    on_volume(LARGE, async |env, lun| {
         hide_entry(lun, 1);
         let a = mount(env, "a").await;
         then_unmount(&a, async {
@@ -150,7 +140,7 @@ fn the_changes_of_a_host_that_announced_nothing_are_read_when_it_has_left() {
 
 #[test]
 fn a_takeover_announces_what_the_dead_host_had_only_committed() {
-    on_large_volume(async |env, _| {
+    on_volume(LARGE, async |env, _| {
         let Crash { mut b, mut c, .. } = crash_after(env, async |a, c, _| {
             lazy_disk(a, "first", 2 * GIB).await;
             sleep(env, 7000).await;
@@ -191,7 +181,7 @@ async fn with_summary(env: &Env, lun: &MemoryLun) -> Space {
 /// later summary. It missed every change between the two.
 #[test]
 fn a_first_query_does_not_trust_groups_that_were_read_before_the_summary() {
-    on_large_volume(async |env, lun| {
+    on_volume(LARGE, async |env, lun| {
         on_two_hosts(env, async |a, b| {
             lazy_disk(b, "kept", 4 * GIB).await;
             lazy_disk(b, "deleted", GIB / 2).await;
@@ -211,7 +201,7 @@ fn a_first_query_does_not_trust_groups_that_were_read_before_the_summary() {
 /// Each mount read 16,384 groups for each TiB in use.
 #[test]
 fn a_mount_reads_only_the_regions_that_have_changed_since_the_summary() {
-    on_large_volume(async |env, lun| {
+    on_volume(LARGE, async |env, lun| {
         let expected = with_summary(env, lun).await;
         let b = mount(env, "b").await;
         then_unmount(&b, async {
@@ -231,7 +221,7 @@ fn a_mount_reads_only_the_regions_that_have_changed_since_the_summary() {
 #[test]
 fn a_summary_is_not_believed_if_it_is_torn_or_an_older_host_came_after_it() {
     for is_torn in [true, false] {
-        on_large_volume(async |env, lun| {
+        on_volume(LARGE, async |env, lun| {
             with_summary(env, lun).await;
             hide_entry(lun, if is_torn { 9 } else { 0 });
             let a = mount(env, "a").await;
@@ -251,7 +241,7 @@ fn a_summary_is_not_believed_if_it_is_torn_or_an_older_host_came_after_it() {
 #[test]
 fn a_board_that_fails_or_hangs_stops_no_host_and_is_written_again() {
     for fault in [Fault::Fail, Fault::Stray, Fault::PoolFull, Fault::Hold] {
-        on_large_volume(async |env, lun| {
+        on_volume(LARGE, async |env, lun| {
             on_two_hosts(env, async |a, b| {
                 query(b).await;
                 let at = BOARD_START.offset();

@@ -15,21 +15,20 @@ const HOSTS: usize = 24;
 
 /// Runs a scenario on hosts with logical blocks of 4096 bytes. The last one is not served by this.
 fn in_cluster(scenario: impl AsyncFnOnce(&Env, &MemoryLun, &[Rc<Volume>], Host)) {
-    let (env, time, lun) = env_with_lun(1 << 30);
-    block_on(&time, async {
+    on_lun(1 << 30, async |env, lun| {
         let (group_blocks, logical_block) = (Some(1024), Some(4096));
-        mkfs_with(&env, Sizes { group_blocks, logical_block, slot_count: None }).await;
-        let mut hosts = vec![mount_host(&env, "0").await];
+        mkfs_with(env, Sizes { group_blocks, logical_block, slot_count: None }).await;
+        let mut hosts = vec![mount_host(env, "0").await];
         for name in 1..HOSTS {
             let running = select_all(hosts.iter_mut().map(|it| &mut it.serve));
             let running = async { running.await.0 };
-            let host = while_serving(running, mount_host(&env, &name.to_string())).await;
+            let host = while_serving(running, mount_host(env, &name.to_string())).await;
             hosts.push(host);
         }
         let volumes: Vec<_> = hosts.iter().map(|it| it.volume.clone()).collect();
         let last = hosts.pop().expect("a host");
         let running = select_all(hosts.iter_mut().map(|it| &mut it.serve));
-        while_serving(async { running.await.0 }, scenario(&env, &lun, &volumes, last)).await;
+        while_serving(async { running.await.0 }, scenario(env, lun, &volumes, last)).await;
     });
 }
 
@@ -105,22 +104,17 @@ fn a_distant_host_sees_a_death_at_its_next_survey_after_the_takeover() {
 #[test]
 fn readers_of_a_sticky_file_leave_its_lock_free() {
     for (mode, is_taken) in [(0o1600, false), (0o600, true), (0o1666, true)] {
-        let (env, time) = env(64 << 20);
-        block_on(&time, async {
-            mkfs(&env).await;
-            on_two_hosts(&env, async |a, b| {
-                let new = NewFile { mode, ..file() };
-                let id = a.dirs.create(a.root(), b"f", new).await.expect("create").id;
-                for round in 0..3 {
-                    a.data.write(id, 0, vec![round; 8192]).await.expect("write");
-                    for _ in 0..8 {
-                        assert_eq!(b.data.read(id, 8191, 1).await.expect("read")[..], [round]);
-                        sleep(&env, 1000).await;
-                    }
-                    assert_eq!(b.locks().iter().any(|lock| lock.addr == id.addr), is_taken);
+        on_shared_volume(64 << 20, async |env, _, a, b| {
+            let new = NewFile { mode, ..file() };
+            let id = a.dirs.create(a.root(), b"f", new).await.expect("create").id;
+            for round in 0..3 {
+                a.data.write(id, 0, vec![round; 8192]).await.expect("write");
+                for _ in 0..8 {
+                    assert_eq!(b.data.read(id, 8191, 1).await.expect("read")[..], [round]);
+                    sleep(env, 1000).await;
                 }
-            })
-            .await;
+                assert_eq!(b.locks().iter().any(|lock| lock.addr == id.addr), is_taken);
+            }
         });
     }
 }
@@ -128,19 +122,14 @@ fn readers_of_a_sticky_file_leave_its_lock_free() {
 /// Sixteen agents took the root from each other, which made a failover 17 s longer.
 #[test]
 fn a_host_with_an_agent_takes_the_root_only_for_many_reads_in_a_second() {
-    let (env, time) = env(64 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |_, b| {
-            b.announce_agent(AgentState::Older, Duration::from_secs(90));
-            for (pause, is_taken) in [(10, false), (0, true)] {
-                for _ in 0..600 {
-                    b.files.getattr(b.root()).await.expect("getattr");
-                    sleep(&env, pause).await;
-                }
-                assert_eq!(b.locks().iter().any(|lock| lock.addr == b.root().addr), is_taken);
+    on_shared_volume(64 << 20, async |env, _, _, b| {
+        b.announce_agent(AgentState::Older, Duration::from_secs(90));
+        for (pause, is_taken) in [(10, false), (0, true)] {
+            for _ in 0..600 {
+                b.files.getattr(b.root()).await.expect("getattr");
+                sleep(env, pause).await;
             }
-        })
-        .await;
+            assert_eq!(b.locks().iter().any(|lock| lock.addr == b.root().addr), is_taken);
+        }
     });
 }

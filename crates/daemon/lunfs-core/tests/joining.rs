@@ -27,10 +27,8 @@ async fn mount_after_boot(env: &Env, name: &str) -> Result<Rc<Volume>> {
 /// slot stayed live and blocked all mounts.
 #[test]
 fn a_host_of_a_vanished_machine_does_not_block_mounts() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
         let id = while_serving(a.serve(), async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10_000, 1)).await.expect("write");
@@ -40,34 +38,32 @@ fn a_host_of_a_vanished_machine_does_not_block_mounts() {
         .await;
         env.fence.release_liveness_lock(a.slot());
         let began = env.clock.now();
-        let b = mount_after_boot(&env, "a").await.expect("no live host");
+        let b = mount_after_boot(env, "a").await.expect("no live host");
         assert!(env.clock.now().since(began) >= Duration::from_secs(12), "a full silence period");
         // Silence observed before joining counts.
         assert!(env.clock.now().since(began) < Duration::from_secs(18));
         assert_eq!(b.counters().takeovers, 1, "the next one need not ask again");
         then_unmount(&b, async {
-            let read = within(&env, 1_000, b.data.read(id, 0, 1 << 20)).await;
+            let read = within(env, 1_000, b.data.read(id, 0, 1 << 20)).await;
             assert_eq!(read.expect("synced data survives"), pattern(10_000, 1));
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 /// Emulated compare-and-write is not atomic across machines, and liveness locks are local.
 #[test]
 fn a_live_host_on_another_machine_blocks_mounts() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let elsewhere = Env { fence: Rc::new(MemoryFence::default()), ..env.clone() };
-            let refused = within(&env, 5_000, mount_after_boot(&elsewhere, "b")).await;
+            let refused = within(env, 5_000, mount_after_boot(&elsewhere, "b")).await;
             let refused = refused.map(drop).expect_err("the host is alive");
             assert_eq!(refused.kind, Kind::Unsupported);
             assert!(refused.what.contains("another machine"), "{refused}");
-            sleep(&env, 20_000).await;
+            sleep(env, 20_000).await;
             a.dirs.create(a.root(), b"f", file()).await.expect("the host still works");
         })
         .await;
@@ -135,10 +131,8 @@ fn an_unreadable_journal_of_a_free_slot_is_skipped() {
 /// the host has joined elsewhere.
 #[test]
 fn an_unwritable_free_slot_is_skipped() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (of, bad) = (a.superblock().volume, a.superblock().geometry().slot_offset(SlotNo(0)));
         then_unmount(&a, async {}).await;
         env.fence.release_liveness_lock(a.slot());
@@ -149,17 +143,17 @@ fn an_unwritable_free_slot_is_skipped() {
             matches.then(|| to.borrow_mut().extend_from_slice(&request.data));
             matches.then_some(Fault::Stray)
         });
-        let b = mount_after_boot(&env, "b").await.expect("mount_after_boot");
+        let b = mount_after_boot(env, "b").await.expect("mount_after_boot");
         assert_eq!(b.slot(), SlotNo(1));
         then_unmount(&b, async {
             lun.clear_rules();
             let late = Heartbeat::decode(&tried.borrow()[..SECTOR], of, SlotNo(0)).expect("decode");
             assert_eq!(late.pid, 0, "it must name no process to kill");
             lun.put(bad, &tried.borrow());
-            within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
+            within(env, 10_000, crate::support::wait_for_takeovers(env, &b, 1)).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -167,10 +161,8 @@ fn an_unwritable_free_slot_is_skipped() {
 /// mounts and failure detection.
 #[test]
 fn an_unreadable_slot_does_not_block_mounts() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let geometry = a.superblock().geometry();
         let bad = geometry.slot_offset(SlotNo(9));
         lun.set_rule(move |request| {
@@ -178,13 +170,13 @@ fn an_unreadable_slot_does_not_block_mounts() {
             (request.op == Op::Read && is_there).then_some(Fault::Fail)
         });
         served(&[&a], async {
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             served(&[&b], async {
                 b.dirs.create(b.root(), b"f", file()).await.expect("create");
             })
             .await;
             env.fence.release_liveness_lock(b.slot());
-            within(&env, 30_000, crate::support::wait_for_takeovers(&env, &a, 1)).await;
+            within(env, 30_000, crate::support::wait_for_takeovers(env, &a, 1)).await;
         })
         .await;
     });
@@ -193,22 +185,20 @@ fn an_unreadable_slot_does_not_block_mounts() {
 /// One unreadable header of the two prevented mounts in that slot and the recovery of its host.
 #[test]
 fn one_header_of_a_journal_is_enough() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let b = while_serving(a.serve(), async {
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
             // Wait until both headers are of this incarnation.
-            while journal_headers(&lun, &a).len() < 2 {
+            while journal_headers(lun, &a).len() < 2 {
                 a.dirs.create(a.root(), b"more", file()).await.ok();
-                sleep(&env, 6_000).await;
+                sleep(env, 6_000).await;
             }
-            mount(&env, "b").await
+            mount(env, "b").await
         })
         .await;
-        let headers = journal_headers(&lun, &a);
+        let headers = journal_headers(lun, &a);
         let oldest = headers.iter().min_by_key(|(_, header)| header.version.count);
         let bad = oldest.expect("two").0.offset();
         lun.set_rule(move |request| {
@@ -216,9 +206,9 @@ fn one_header_of_a_journal_is_enough() {
         });
         env.fence.release_liveness_lock(a.slot());
         then_unmount(&b, async {
-            within(&env, 10_000, crate::support::wait_for_takeovers(&env, &b, 1)).await;
+            within(env, 10_000, crate::support::wait_for_takeovers(env, &b, 1)).await;
             b.dirs.lookup(b.root(), b"f").await.expect("synced data survives");
-            let c = mount(&env, "c").await;
+            let c = mount(env, "c").await;
             assert_eq!(c.slot(), a.slot());
             then_unmount(&c, async {}).await;
         })
@@ -230,10 +220,8 @@ fn one_header_of_a_journal_is_enough() {
 /// volume.
 #[test]
 fn a_mount_without_room_for_a_journal_fails_promptly() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             for number in 0.. {
                 let made = a.dirs.create(a.root(), format!("f{number}").as_bytes(), file()).await;
@@ -249,7 +237,7 @@ fn a_mount_without_room_for_a_journal_fails_promptly() {
                 (request.op == Op::Read && request.len == 2 * BLOCK).then_some(slow)
             });
             // Allow for two silence periods spent waiting for possibly dead hosts.
-            let refused = within(&env, 24_000 + 15_000, lunfs_testkit::mount(&env, "b")).await;
+            let refused = within(env, 24_000 + 15_000, lunfs_testkit::mount(env, "b")).await;
             assert_eq!(refused.map(drop).expect_err("no room for a journal").kind, Kind::NoSpace);
             lun.clear_rules();
         })

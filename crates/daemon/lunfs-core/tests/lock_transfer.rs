@@ -30,10 +30,8 @@ fn leave_root_transfers_in_cache(lun: &MemoryLun, v: &Volume) -> Rc<Cell<u32>> {
 /// the rest, leaving two links and one name.
 #[test]
 fn a_transferred_lock_is_durable_before_commits_under_it() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let root = b.root();
         served(&[&a, &b], async {
             let id = b.dirs.create(root, b"old", file()).await.expect("create").id;
@@ -41,7 +39,7 @@ fn a_transferred_lock_is_durable_before_commits_under_it() {
             b.sync().await.expect("sync");
             a.dirs.create(root, b"of a", file()).await.expect("create");
             a.sync().await.expect("sync");
-            let transfers = leave_root_transfers_in_cache(&lun, &a);
+            let transfers = leave_root_transfers_in_cache(lun, &a);
             b.dirs.link(id, root, b"new").await.expect("link");
             b.data.fsync(root).await.expect("fsync");
             assert_eq!(transfers.get(), 1);
@@ -53,15 +51,15 @@ fn a_transferred_lock_is_durable_before_commits_under_it() {
         env.fence.release_liveness_lock(b.slot());
         drop((a, b));
 
-        let c = mount(&env, "c").await;
+        let c = mount(env, "c").await;
         then_unmount(&c, async {
             let kept = c.dirs.lookup(root, b"new").await.expect("synced data survives").id;
             assert_eq!(c.data.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 2));
             // Both dead hosts are recovered.
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -69,10 +67,8 @@ fn a_transferred_lock_is_durable_before_commits_under_it() {
 /// that the inode was checkpointed, but the data predated the replay.
 #[test]
 fn a_read_that_spans_a_recovery_is_not_trusted() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let root = a.root();
         let (mut serve_a, mut serve_b) = (Box::pin(a.serve()), Box::pin(b.serve()));
         let id = while_serving(join(&mut serve_a, &mut serve_b), async {
@@ -80,7 +76,7 @@ fn a_read_that_spans_a_recovery_is_not_trusted() {
             a.data.write(id, 0, pattern(1000, 1)).await.expect("write");
             a.sync().await.expect("sync");
             // Wait for a checkpoint.
-            sleep(&env, 7000).await;
+            sleep(env, 7000).await;
             a.data.write(id, 0, pattern(5000, 2)).await.expect("write");
             a.data.fsync(id).await.expect("fsync");
             id
@@ -97,7 +93,7 @@ fn a_read_that_spans_a_recovery_is_not_trusted() {
             b.dirs.create(root, b"other", file()).await.expect("the root was of the dead host");
             assert_eq!(b.counters().takeovers, 1);
         };
-        let both = join(reads, within(&env, 2500, recovers));
+        let both = join(reads, within(env, 2500, recovers));
         let (size, ()) = while_serving(serve_b, both).await;
         assert_eq!(size, 5000);
     });
@@ -125,12 +121,10 @@ async fn dies_with_a_file(
 /// an unexplained write.
 #[test]
 fn a_lock_whose_inode_is_unreadable_is_restored_unchanged() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_b = Box::pin(b.serve());
-        let id = dies_with_a_file(&env, &a, &mut serve_b).await;
+        let id = dies_with_a_file(env, &a, &mut serve_b).await;
         let recovers = b.clone();
         lun.set_rule(move |request| {
             let is_inode = request.op == Op::Read && request.at == id.addr.plus(1).offset();
@@ -138,16 +132,16 @@ fn a_lock_whose_inode_is_unreadable_is_restored_unchanged() {
         });
         let unmounted = async {
             let write = b.data.write(id, 0, pattern(10, 3));
-            let failed = within(&env, 10_000, write).await.expect_err("unreadable inode");
+            let failed = within(env, 10_000, write).await.expect_err("unreadable inode");
             assert_eq!(failed.kind, Kind::Io, "{failed}");
             lun.clear_rules();
-            check_mounted(&env).await;
+            check_mounted(env).await;
             let read = b.data.read(id, 0, 1 << 20).await.expect("it can be read again");
             assert_eq!(read, pattern(5000, 2));
             b.unmount().await.expect("unmount");
         };
         join(serve_b, unmounted).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -157,13 +151,11 @@ fn recover_despite_misread(
     fault: fn(u64) -> Fault,
     misread: impl Fn(&MemoryLun, &Volume, FileId) -> BlockNo,
 ) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let (root, mut serve_b) = (a.root(), Box::pin(b.serve()));
-        let id = dies_with_a_file(&env, &a, &mut serve_b).await;
-        let offset = misread(&lun, &a, id).offset();
+        let id = dies_with_a_file(env, &a, &mut serve_b).await;
+        let offset = misread(lun, &a, id).offset();
         let is_first = Rc::new(Cell::new(true));
         let is_pending = is_first.clone();
         lun.set_rule(move |request| {
@@ -178,7 +170,7 @@ fn recover_despite_misread(
             b.unmount().await.expect("unmount");
         };
         join(serve_b, unmounted).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -207,10 +199,8 @@ fn a_record_misread_during_replay_loses_nothing() {
 /// deleted.
 #[test]
 fn a_misread_system_lock_is_corruption_not_a_stale_handle() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let work = async {
             let root = a.root();
             for name in [b"d", b"e"] {
@@ -228,7 +218,7 @@ fn a_misread_system_lock_is_corruption_not_a_stale_handle() {
             moved().await.expect("moved");
         };
         then_unmount(&a, work).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -236,10 +226,8 @@ fn a_misread_system_lock_is_corruption_not_a_stale_handle() {
 /// detects that.
 #[test]
 fn an_inode_older_than_its_free_lock_is_rejected() {
-    let (env, time, lun) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         served(&[&a, &b], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let inode = id.addr.plus(1).offset();
@@ -266,17 +254,15 @@ fn an_inode_older_than_its_free_lock_is_rejected() {
 
 #[test]
 fn a_stale_handle_does_not_reach_a_new_file_at_its_address() {
-    let (env, time, _) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         served(&[&a, &b], async {
             let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
             a.data.write(old, 0, pattern(100, 1)).await.expect("write");
             b.files.getattr(old).await.expect("getattr");
             a.dirs.unlink(a.root(), b"old").await.expect("unlink");
             a.sync().await.expect("sync");
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             let mut next = old;
             for n in 0..2000 {
                 let name = format!("new-{n}");
@@ -299,21 +285,19 @@ fn a_stale_handle_does_not_reach_a_new_file_at_its_address() {
 /// doorbell.
 #[test]
 fn a_lost_ring_is_repeated() {
-    let (env, time, lun) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         served(&[&a, &b], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let bells = HEARTBEAT_START.plus(a.slot().0.into()).offset() + SECTOR as u64;
             let quiet = lun.get(bells, 7 * SECTOR);
             let losing = async {
                 while lun.get(bells, 7 * SECTOR) == quiet {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
                 lun.put(bells, &quiet);
             };
-            let writing = within(&env, 3_000, b.data.write(id, 0, pattern(100, 1)));
+            let writing = within(env, 3_000, b.data.write(id, 0, pattern(100, 1)));
             let (written, ()) = join(writing, losing).await;
             written.expect("it got the lock");
         })
@@ -325,11 +309,9 @@ fn a_lost_ring_is_repeated() {
 /// host found neither of its images and self-fenced needlessly.
 #[test]
 fn a_lock_transferred_in_doubt_may_be_acquired_at_once() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(100, 1)).await.expect("write");
@@ -343,7 +325,7 @@ fn a_lock_transferred_in_doubt_may_be_acquired_at_once() {
             });
             b.data.write(id, 0, pattern(100, 3)).await.expect("write");
             assert_eq!(lun.stats().in_doubt, 1);
-            sleep(&env, 3_000).await;
+            sleep(env, 3_000).await;
             assert_eq!(a.data.read(id, 0, 100).await.expect("read"), pattern(100, 3));
         };
         while_serving(join(a.serve(), b.serve()), scenario).await;

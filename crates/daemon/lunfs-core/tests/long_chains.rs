@@ -49,10 +49,8 @@ fn remove_chain_hints(lun: &MemoryLun, v: &Volume) {
 /// A cache of 512 nodes that was emptied when full made every read of a large disk walk its layers.
 #[test]
 fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
-    let (env, time, lun) = env_with_lun(1024 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, at) = (mount(&env, "a").await, |n: u64| n * 7919 % 1200 * 64 * EXTENT);
+    on_volume(1024 * MIB, async |env, lun| {
+        let (a, at) = (mount(env, "a").await, |n: u64| n * 7919 % 1200 * 64 * EXTENT);
         let d = then_unmount(&a, async {
             let d = disk(&a, "d", 1200 * 64 * EXTENT).await;
             for n in 0..1200 {
@@ -64,7 +62,7 @@ fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
             d
         })
         .await;
-        cost(&env, &lun, async |v| {
+        cost(env, lun, async |v| {
             let pass = async || {
                 let before = lun.stats().reads;
                 for n in 0..1200 {
@@ -86,10 +84,8 @@ fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
 /// start.
 #[test]
 fn layers_of_a_long_chain_are_read_concurrently() {
-    let (env, time, lun) = env_with_lun(1024 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(1024 * MIB, async |env, lun| {
+        let a = mount(env, "a").await;
         let d = then_unmount(&a, async {
             let d = disk(&a, "d", 64 * EXTENT).await;
             for n in 0..MANY {
@@ -100,11 +96,11 @@ fn layers_of_a_long_chain_are_read_concurrently() {
         })
         .await;
         let first = async |v: &Rc<Volume>| v.data.read(d, 7 * EXTENT, 512).await.expect("read");
-        let (found, reads, took) = cost(&env, &lun, first).await;
+        let (found, reads, took) = cost(env, lun, first).await;
         assert_eq!(found, [967u64 as u8; 512]);
         assert!(reads < MANY + 200 && took < Duration::from_millis(15), "{reads} reads, {took:?}");
-        remove_chain_hints(&lun, &a);
-        let (found, _, took) = cost(&env, &lun, first).await;
+        remove_chain_hints(lun, &a);
+        let (found, _, took) = cost(env, lun, first).await;
         assert_eq!(found, [967u64 as u8; 512]);
         assert!(took > Duration::from_millis(200), "{took:?}");
     });
@@ -113,10 +109,8 @@ fn layers_of_a_long_chain_are_read_concurrently() {
 /// A layer lists only its nearest hundred ancestors.
 #[test]
 fn read_ahead_continues_with_the_list_of_the_last_listed_layer() {
-    let (env, time, lun) = env_with_lun(64 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(64 * MIB, async |env, lun| {
+        let a = mount(env, "a").await;
         let d = then_unmount(&a, async {
             let d = disk(&a, "d", EXTENT).await;
             put(&a, d, 0, &[1; 512]).await;
@@ -126,7 +120,7 @@ fn read_ahead_continues_with_the_list_of_the_last_listed_layer() {
             d
         })
         .await;
-        let (found, _, took) = cost(&env, &lun, async |v| v.data.read(d, 0, 512).await).await;
+        let (found, _, took) = cost(env, lun, async |v| v.data.read(d, 0, 512).await).await;
         assert_eq!(found, Ok(vec![1; 512]));
         assert!(took < Duration::from_millis(6), "{took:?}");
     });
@@ -134,10 +128,8 @@ fn read_ahead_continues_with_the_list_of_the_last_listed_layer() {
 
 #[test]
 fn a_read_does_not_need_the_map_of_a_layer_that_is_hidden_in_its_region() {
-    let (env, time, lun) = env_with_lun(128 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(128 * MIB, async |env, lun| {
+        let a = mount(env, "a").await;
         let (d, base) = then_unmount(&a, async {
             let d = disk(&a, "d", 200 * EXTENT).await;
             for n in 0..200 {
@@ -156,7 +148,7 @@ fn a_read_does_not_need_the_map_of_a_layer_that_is_hidden_in_its_region() {
             let node = NodeBlock::decode(&path.get(at.offset(), BLOCK), volume, at).ok()?;
             (node.owner == base.addr).then_some(Fault::Fail)
         });
-        cost(&env, &lun, async |v| {
+        cost(env, lun, async |v| {
             assert_eq!(v.data.read(d, 0, 512).await, Ok(vec![0; 512]));
             v.data.read(d, 64 * EXTENT, 512).await.expect_err("it needs that map");
         })
@@ -168,10 +160,8 @@ fn a_read_does_not_need_the_map_of_a_layer_that_is_hidden_in_its_region() {
 /// not reused for its neighbours.
 #[test]
 fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
-    let (env, time, lun) = env_with_lun(4096 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(4096 * MIB, async |env, lun| {
+        let a = mount(env, "a").await;
         const LAYERS: u64 = 64;
         let at = |block: u64| block * EXTENT;
         let d = then_unmount(&a, async {
@@ -191,9 +181,9 @@ fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
         let read =
             async |v: &Rc<Volume>, block| v.data.read(d, at(block), 512).await.expect("read");
         // The first read, of an unwritten region, loads the inodes of all layers.
-        let (_, cold, _) = cost(&env, &lun, async |v| read(v, 5).await).await;
-        let (_, again, _) = cost(&env, &lun, async |v| (read(v, 5).await, read(v, 60).await)).await;
-        let (_, warm, _) = cost(&env, &lun, async |v| read(v, 70).await).await;
+        let (_, cold, _) = cost(env, lun, async |v| read(v, 5).await).await;
+        let (_, again, _) = cost(env, lun, async |v| (read(v, 5).await, read(v, 60).await)).await;
+        let (_, warm, _) = cost(env, lun, async |v| read(v, 70).await).await;
         assert_eq!(again, cold, "its neighbours cost nothing");
         assert!(warm < LAYERS + 20, "{warm} reads");
         assert!(cold < 4 * LAYERS + 20, "{cold} reads");
@@ -203,10 +193,9 @@ fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
 /// Each snapshot owns one extent, which its successor may still need.
 #[test]
 fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
-    let (env, time, lun) = env_with_lun(2048 * MIB);
-    block_on(&time, async {
-        mkfs_as(&env, false).await;
-        let a = mount(&env, "a").await;
+    on_lun(2048 * MIB, async |env, lun| {
+        mkfs_as(env, false).await;
+        let a = mount(env, "a").await;
         // The write that precedes snapshot `n`.
         let write = |n: u64| ((1 + n * 7 % 50) * EXTENT + n % 3 * BLOCK_SIZE, [n as u8; 700]);
         let mut remaining: Vec<u64> = (0..MANY).collect();
@@ -230,7 +219,7 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
             let mut quiet = 0;
             while quiet < 30 {
                 let merged = a.counters().layers_merged;
-                sleep(&env, 5000).await;
+                sleep(env, 5000).await;
                 quiet = if a.counters().layers_merged == merged { quiet + 1 } else { 0 };
             }
             a.sync().await.expect("sync");
@@ -246,7 +235,7 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
             (d, before - a.store.space().await.expect("space").free)
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
         // Expected: a run per extent written between two snapshots, an inode per snapshot, and the
         // snapshot table.
         let mut runs = 0;
@@ -265,40 +254,35 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
 
 #[test]
 fn deleting_one_of_a_thousand_clones_keeps_the_rest() {
-    let (env, time) = env(2048 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let golden = disk(a, "golden", 4 * EXTENT).await;
-            put(a, golden, 0, &pattern(4 * EXTENT as usize, 1)).await;
-            a.disks.snapshot(golden, b"s").await.expect("snapshot");
-            let dir = a.dirs.create(a.root(), b"vms", directory()).await.expect("create").id;
-            let mut clones = Vec::new();
-            for n in 0..MANY {
-                let name = format!("vm{n}");
-                let made = a
-                    .disks
-                    .clone_disk(DiskVersion::snapshot(golden, b"s"), dir, name.as_bytes(), file())
-                    .await
-                    .expect("clone_disk");
-                put(a, made.id, EXTENT + BLOCK_SIZE, &[n as u8; 600]).await;
-                clones.push(made.id);
-            }
-            a.sync().await.expect("sync");
-            let before = a.store.space().await.expect("space").free;
-            a.dirs.unlink(dir, b"vm500").await.expect("unlink");
-            sleep(&env, 20_000).await;
-            a.sync().await.expect("sync");
-            // Two inodes and its own block.
-            assert_eq!(a.store.space().await.expect("space").free - before, 5);
-            for n in (0..MANY).step_by(101) {
-                let mut expected = pattern(4 * EXTENT as usize, 1);
-                let at = (EXTENT + BLOCK_SIZE) as usize;
-                expected[at..at + 600].fill(n as u8);
-                let found = b.data.read(clones[n as usize], 0, expected.len()).await.expect("read");
-                assert!(found == expected, "vm{n}");
-            }
-        })
-        .await;
+    on_shared_volume(2048 * MIB, async |env, _, a, b| {
+        let golden = disk(a, "golden", 4 * EXTENT).await;
+        put(a, golden, 0, &pattern(4 * EXTENT as usize, 1)).await;
+        a.disks.snapshot(golden, b"s").await.expect("snapshot");
+        let dir = a.dirs.create(a.root(), b"vms", directory()).await.expect("create").id;
+        let mut clones = Vec::new();
+        for n in 0..MANY {
+            let name = format!("vm{n}");
+            let made = a
+                .disks
+                .clone_disk(DiskVersion::snapshot(golden, b"s"), dir, name.as_bytes(), file())
+                .await
+                .expect("clone_disk");
+            put(a, made.id, EXTENT + BLOCK_SIZE, &[n as u8; 600]).await;
+            clones.push(made.id);
+        }
+        a.sync().await.expect("sync");
+        let before = a.store.space().await.expect("space").free;
+        a.dirs.unlink(dir, b"vm500").await.expect("unlink");
+        sleep(env, 20_000).await;
+        a.sync().await.expect("sync");
+        // Two inodes and its own block.
+        assert_eq!(a.store.space().await.expect("space").free - before, 5);
+        for n in (0..MANY).step_by(101) {
+            let mut expected = pattern(4 * EXTENT as usize, 1);
+            let at = (EXTENT + BLOCK_SIZE) as usize;
+            expected[at..at + 600].fill(n as u8);
+            let found = b.data.read(clones[n as usize], 0, expected.len()).await.expect("read");
+            assert!(found == expected, "vm{n}");
+        }
     });
 }

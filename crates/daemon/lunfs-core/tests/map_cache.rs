@@ -88,10 +88,8 @@ impl Guest {
 }
 
 fn with_guest(scenario: impl AsyncFnOnce(&Guest, &Rc<Volume>)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| scenario(&Guest::new(&env, &lun, a).await, b).await).await;
+    on_shared_volume(DEFAULT_SIZE, async |env, lun, a, b| {
+        scenario(&Guest::new(env, lun, a).await, b).await;
     });
 }
 
@@ -241,12 +239,10 @@ fn a_sync_makes_cached_writes_durable() {
 
 #[test]
 fn a_cache_ends_with_its_lease_and_with_a_self_fence() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let guest = while_serving(a.serve(), async {
-            let guest = Guest::new(&env, &lun, &a).await;
+            let guest = Guest::new(env, lun, &a).await;
             guest.load(0, true).await;
             guest
         })
@@ -260,12 +256,10 @@ fn a_cache_ends_with_its_lease_and_with_a_self_fence() {
 
 #[test]
 fn an_unmount_waits_for_cached_io() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let unmounting = async {
-            let guest = Guest::new(&env, &lun, &a).await;
+            let guest = Guest::new(env, lun, &a).await;
             guest.assert_recalls(false, a.unmount()).await.expect("unmount");
         };
         futures_util::future::join(a.serve(), unmounting).await;

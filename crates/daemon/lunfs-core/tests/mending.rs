@@ -30,10 +30,9 @@ async fn changes(v: &Volume, disk: FileId, since: &str) -> Vec<Change> {
 #[test]
 fn a_mend_reaches_the_heirs_of_a_snapshot_on_all_hosts_and_no_older_one() {
     for subextents in [false, true] {
-        let (env, time) = env(512 * MIB);
-        block_on(&time, async {
-            mkfs_as(&env, subextents).await;
-            on_two_hosts(&env, async |a, b| {
+        on_lun(512 * MIB, async |env, _| {
+            mkfs_as(env, subextents).await;
+            on_two_hosts(env, async |a, b| {
                 let d = disk(a, "d", EXTENT + 1000).await;
                 put(a, d, 0, &pattern(LEN, 1)).await;
                 for name in ["older", "s", "later"] {
@@ -53,35 +52,28 @@ fn a_mend_reaches_the_heirs_of_a_snapshot_on_all_hosts_and_no_older_one() {
                 }
             })
             .await;
-            check_clean(&env).await;
+            check_clean(env).await;
         });
     }
 }
 
 #[test]
 fn a_mended_range_counts_as_changed_since_the_snapshots_of_that_time() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let (d, at) = (disk(a, "d", 1 << 40).await, 1 << 39);
-            a.disks.snapshot(d, b"s").await.expect("snapshot");
-            mend(a, d, "s", at, &pattern(LEN, 1)).await.expect("mend");
-            assert_eq!(changes(b, d, "s").await, [Change { at, len: EXTENT, has_data: true }]);
-            b.disks.snapshot(d, b"new").await.expect("snapshot");
-            assert_eq!(changes(b, d, "new").await, []);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |_, _, a, b| {
+        let (d, at) = (disk(a, "d", 1 << 40).await, 1 << 39);
+        a.disks.snapshot(d, b"s").await.expect("snapshot");
+        mend(a, d, "s", at, &pattern(LEN, 1)).await.expect("mend");
+        assert_eq!(changes(b, d, "s").await, [Change { at, len: EXTENT, has_data: true }]);
+        b.disks.snapshot(d, b"new").await.expect("snapshot");
+        assert_eq!(changes(b, d, "new").await, []);
     });
 }
 
 #[test]
 fn after_a_crash_at_any_write_the_extent_is_old_or_mended_and_marked() {
     for crash_at in 0.. {
-        let (env, time, lun) = env_with_lun(256 * MIB);
-        let has_crashed = block_on(&time, async {
-            mkfs(&env).await;
-            let (a, writes) = (mount(&env, "a").await, Rc::new(Cell::new(0)));
+        let has_crashed = on_volume(256 * MIB, async |env, lun| {
+            let (a, writes) = (mount(env, "a").await, Rc::new(Cell::new(0)));
             let work = async {
                 let d = disk(&a, "d", MIB).await;
                 put(&a, d, 0, &pattern(LEN, 1)).await;
@@ -95,14 +87,14 @@ fn after_a_crash_at_any_write_the_extent_is_old_or_mended_and_marked() {
             };
             let crash = async {
                 while writes.get() <= crash_at {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
             };
             let (mut work, mut serve) = (Box::pin(work), Box::pin(a.serve()));
             let ended = while_serving(&mut serve, select(&mut work, Box::pin(crash)));
             let has_crashed = matches!(ended.await, Either::Right(_));
             lun.set_rule(|_| None);
-            recover_and_check(&env, &[&a], async |v| {
+            recover_and_check(env, &[&a], async |v| {
                 let d = v.dirs.lookup(v.root(), b"d").await.expect("the disk").id;
                 let found = first_extent(v, d, "s").await;
                 let is_mended = found == pattern(LEN, 2) && changes(v, d, "s").await.len() == 1;

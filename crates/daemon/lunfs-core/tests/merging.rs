@@ -22,33 +22,28 @@ async fn free(v: &Volume) -> u64 {
 
 #[test]
 fn a_merge_frees_the_space_of_a_deleted_snapshot() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 8 * MIB).await;
-            let mut expected = pattern(4 * MIB as usize, 1);
-            put(a, d, 0, &expected).await;
-            expected.resize(8 * MIB as usize, 0);
-            let before = free(a).await;
-            for round in 0..4u8 {
-                // Some extents are only in the snapshot, some only above it, some are mixed.
-                a.disks.snapshot(d, b"s").await.expect("snapshot");
-                for n in 0..6u64 {
-                    let at = n * 3 * EXTENT + u64::from(round) * 5000;
-                    let data = pattern(9000, round ^ n as u8);
-                    put(a, d, at, &data).await;
-                    expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                }
-                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-                sleep(&env, MERGE_MS).await;
-                assert_eq!(a.counters().layers_merged, u64::from(round) + 1);
-                assert_eq!(bytes(a, d).await, expected, "round {round}");
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", 8 * MIB).await;
+        let mut expected = pattern(4 * MIB as usize, 1);
+        put(a, d, 0, &expected).await;
+        expected.resize(8 * MIB as usize, 0);
+        let before = free(a).await;
+        for round in 0..4u8 {
+            // Some extents are only in the snapshot, some only above it, some are mixed.
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            for n in 0..6u64 {
+                let at = n * 3 * EXTENT + u64::from(round) * 5000;
+                let data = pattern(9000, round ^ n as u8);
+                put(a, d, at, &data).await;
+                expected[at as usize..at as usize + data.len()].copy_from_slice(&data);
             }
-            assert_eq!(free(a).await, before);
-            assert_eq!(bytes(b, d).await, expected, "on the other host");
-        })
-        .await;
+            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            sleep(env, MERGE_MS).await;
+            assert_eq!(a.counters().layers_merged, u64::from(round) + 1);
+            assert_eq!(bytes(a, d).await, expected, "round {round}");
+        }
+        assert_eq!(free(a).await, before);
+        assert_eq!(bytes(b, d).await, expected, "on the other host");
     });
 }
 
@@ -56,29 +51,24 @@ fn a_merge_frees_the_space_of_a_deleted_snapshot() {
 /// name.
 #[test]
 fn a_snapshot_keeps_its_identity_across_a_merge() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 8 * MIB).await;
-            let mut expected = pattern(8 * MIB as usize, 1);
-            put(a, d, 0, &expected).await;
-            a.disks.snapshot(d, b"large").await.expect("snapshot");
-            put(a, d, 5000, &[7; 100]).await;
-            expected[5000..5100].fill(7);
-            a.disks.snapshot(d, b"small").await.expect("snapshot");
-            let before = a.disks.snapshots(d).await.expect("snapshots");
-            a.disks.delete_snapshot(d, b"large").await.expect("delete_snapshot");
-            sleep(&env, MERGE_MS).await;
-            let after = b.disks.snapshots(d).await.expect("snapshots");
-            // The small map was merged down into the large one.
-            assert_eq!(after[0].layer, before[0].layer);
-            assert_ne!(after[0].layer, before[1].layer);
-            assert_eq!(after[0].origin, before[1].origin);
-            let found = b.disks.read_snapshot(d, b"small", 0, expected.len()).await;
-            assert!(found.expect("reads") == expected);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", 8 * MIB).await;
+        let mut expected = pattern(8 * MIB as usize, 1);
+        put(a, d, 0, &expected).await;
+        a.disks.snapshot(d, b"large").await.expect("snapshot");
+        put(a, d, 5000, &[7; 100]).await;
+        expected[5000..5100].fill(7);
+        a.disks.snapshot(d, b"small").await.expect("snapshot");
+        let before = a.disks.snapshots(d).await.expect("snapshots");
+        a.disks.delete_snapshot(d, b"large").await.expect("delete_snapshot");
+        sleep(env, MERGE_MS).await;
+        let after = b.disks.snapshots(d).await.expect("snapshots");
+        // The small map was merged down into the large one.
+        assert_eq!(after[0].layer, before[0].layer);
+        assert_ne!(after[0].layer, before[1].layer);
+        assert_eq!(after[0].origin, before[1].origin);
+        let found = b.disks.read_snapshot(d, b"small", 0, expected.len()).await;
+        assert!(found.expect("reads") == expected);
     });
 }
 
@@ -164,10 +154,9 @@ fn a_random_history_with_merges_matches_the_model() {
     let seeds = std::env::var("LUNFS_MERGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let mut merged = 0;
     for seed in 0..seeds.unwrap_or(4) {
-        let (env, time) = env(1024 * MIB);
-        block_on(&time, async {
-            mkfs_as(&env, seed % 4 > 0).await;
-            on_two_hosts(&env, async |a, b| {
+        on_lun(1024 * MIB, async |env, _| {
+            mkfs_as(env, seed % 4 > 0).await;
+            on_two_hosts(env, async |a, b| {
                 let mut rng = Lcg(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
                 let bytes = vec![0; 4 * EXTENT as usize];
@@ -178,7 +167,7 @@ fn a_random_history_with_merges_matches_the_model() {
                     step(v, &mut rng, &mut disks, n).await;
                     if rng.below(4) == 0 {
                         // Let merges advance to an arbitrary point.
-                        sleep(&env, rng.below(7000)).await;
+                        sleep(env, rng.below(7000)).await;
                     }
                     let v = if rng.below(3) == 0 { b } else { a };
                     let some = rng.below(disks.len() as u64) as usize;
@@ -197,38 +186,33 @@ fn a_random_history_with_merges_matches_the_model() {
 /// The last step of a merge installed a top layer longer than the disk, which had shrunk meanwhile.
 #[test]
 fn data_truncated_during_a_merge_does_not_return() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let mut overlaps = 0;
-            for pause in 0..24u64 {
-                let (d, mut expected) = mixed(a, 6).await;
-                let merged = a.counters().layers_merged;
-                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-                let copied = a.counters().merges_copied;
-                while a.counters().merges_copied < copied + pause / 4 {
-                    sleep(&env, 1).await;
-                }
-                sleep(&env, pause % 4 * 3).await;
-                overlaps += u32::from(pause >= 4 && a.counters().layers_merged == merged);
-                let size = expected.len();
-                let cut = EXTENT as usize * 2 + 5000 + pause as usize;
-                for size in [cut, size] {
-                    let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
-                    a.files.setattr(d, set).await.expect("setattr");
-                }
-                expected[cut..].fill(0);
-                assert_eq!(bytes(a, d).await, expected, "pause {pause}");
-                while a.counters().layers_merged == merged {
-                    sleep(&env, 100).await;
-                }
-                assert_eq!(bytes(a, d).await, expected, "pause {pause}");
-                a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+    on_shared_volume(512 * MIB, async |env, _, a, _| {
+        let mut overlaps = 0;
+        for pause in 0..24u64 {
+            let (d, mut expected) = mixed(a, 6).await;
+            let merged = a.counters().layers_merged;
+            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            let copied = a.counters().merges_copied;
+            while a.counters().merges_copied < copied + pause / 4 {
+                sleep(env, 1).await;
             }
-            assert!(overlaps >= 12, "only {overlaps} truncations have met a running merge");
-        })
-        .await;
+            sleep(env, pause % 4 * 3).await;
+            overlaps += u32::from(pause >= 4 && a.counters().layers_merged == merged);
+            let size = expected.len();
+            let cut = EXTENT as usize * 2 + 5000 + pause as usize;
+            for size in [cut, size] {
+                let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
+                a.files.setattr(d, set).await.expect("setattr");
+            }
+            expected[cut..].fill(0);
+            assert_eq!(bytes(a, d).await, expected, "pause {pause}");
+            while a.counters().layers_merged == merged {
+                sleep(env, 100).await;
+            }
+            assert_eq!(bytes(a, d).await, expected, "pause {pause}");
+            a.dirs.unlink(a.root(), b"d").await.expect("unlink");
+        }
+        assert!(overlaps >= 12, "only {overlaps} truncations have met a running merge");
     });
 }
 
@@ -251,16 +235,14 @@ async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
 #[test]
 fn the_recovering_host_resumes_a_merge() {
     for copied in [0, 1, 7, 20] {
-        let (env, time) = env(512 * MIB);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+        on_volume(512 * MIB, async |env, _| {
+            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
             let scenario = async {
                 let (d, expected) = mixed(&a, 40).await;
                 a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 a.sync().await.expect("sync");
                 while a.counters().merges_copied < copied {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
                 (d, expected)
             };
@@ -268,14 +250,14 @@ fn the_recovering_host_resumes_a_merge() {
                 let (d, expected) = while_serving(a.serve(), scenario).await;
                 // `a` dies: it is no longer polled.
                 env.fence.release_liveness_lock(a.slot());
-                wait_for_takeovers(&env, &b, 1).await;
+                wait_for_takeovers(env, &b, 1).await;
                 assert_eq!(bytes(&b, d).await, expected, "after {copied} copies");
-                sleep(&env, 90_000).await;
+                sleep(env, 90_000).await;
                 assert_eq!(b.counters().layers_merged, 1, "after {copied} copies");
                 assert_eq!(bytes(&b, d).await, expected, "after {copied} copies");
             })
             .await;
-            check_clean(&env).await;
+            check_clean(env).await;
         });
     }
 }
@@ -335,33 +317,28 @@ fn a_snapshot_restored_by_a_crash_is_intact() {
 #[test]
 fn a_clone_made_right_after_a_merge_sees_the_merged_layers() {
     for from_top in [false, true] {
-        let (env, time) = env(512 * MIB);
-        block_on(&time, async {
-            mkfs(&env).await;
-            on_two_hosts(&env, async |a, b| {
-                // Idle locks are released along with a requested one, in address order. These files
-                // keep the layers' locks out of that batch.
-                for n in 0..900 {
-                    let name = format!("f{n}");
-                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create");
-                }
-                let d = disk(a, "d", 20 * EXTENT).await;
-                put(a, d, 0, &pattern(BLOCK_SIZE as usize, 1)).await;
-                a.disks.snapshot(d, b"s").await.expect("snapshot");
-                let mut expected = pattern(20 * EXTENT as usize, 2);
-                put(a, d, BLOCK_SIZE, &expected[BLOCK_SIZE as usize..]).await;
-                expected[..BLOCK_SIZE as usize].copy_from_slice(&pattern(BLOCK_SIZE as usize, 1));
-                a.disks.snapshot(d, b"upper").await.expect("snapshot");
-                a.sync().await.expect("sync");
-                a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-                while a.counters().layers_merged == 0 {
-                    sleep(&env, 1).await;
-                }
-                let from = if from_top { None } else { Some("upper") };
-                let c = clone(a, d, from, "c").await;
-                assert!(bytes(b, c).await == expected, "of now: {from_top}");
-            })
-            .await;
+        on_shared_volume(512 * MIB, async |env, _, a, b| {
+            // Idle locks are released along with a requested one, in address order. These files
+            // keep the layers' locks out of that batch.
+            for n in 0..900 {
+                let name = format!("f{n}");
+                a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create");
+            }
+            let d = disk(a, "d", 20 * EXTENT).await;
+            put(a, d, 0, &pattern(BLOCK_SIZE as usize, 1)).await;
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            let mut expected = pattern(20 * EXTENT as usize, 2);
+            put(a, d, BLOCK_SIZE, &expected[BLOCK_SIZE as usize..]).await;
+            expected[..BLOCK_SIZE as usize].copy_from_slice(&pattern(BLOCK_SIZE as usize, 1));
+            a.disks.snapshot(d, b"upper").await.expect("snapshot");
+            a.sync().await.expect("sync");
+            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+            while a.counters().layers_merged == 0 {
+                sleep(env, 1).await;
+            }
+            let from = if from_top { None } else { Some("upper") };
+            let c = clone(a, d, from, "c").await;
+            assert!(bytes(b, c).await == expected, "of now: {from_top}");
         });
     }
 }
@@ -369,55 +346,45 @@ fn a_clone_made_right_after_a_merge_sees_the_merged_layers() {
 /// A merge on another host would free blocks that the disk's user reads.
 #[test]
 fn only_the_user_of_a_disk_merges_below_it() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let (d, mut expected) = mixed(a, 20).await;
-            a.files.open(d, Access::Write).await.expect("open");
-            assert_eq!(bytes(a, d).await, expected);
-            b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-            for n in 0..90u64 {
-                let at = n * 50_001 % (20 * EXTENT - 100);
-                put(a, d, at, &[n as u8; 100]).await;
-                expected[at as usize..at as usize + 100].fill(n as u8);
-                sleep(&env, 1000).await;
-                assert_eq!(bytes(a, d).await, expected, "after {n} s");
-            }
-            assert_eq!((a.counters().layers_merged, b.counters().layers_merged), (1, 0));
-            a.files.close(d, Access::Write);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let (d, mut expected) = mixed(a, 20).await;
+        a.files.open(d, Access::Write).await.expect("open");
+        assert_eq!(bytes(a, d).await, expected);
+        b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+        for n in 0..90u64 {
+            let at = n * 50_001 % (20 * EXTENT - 100);
+            put(a, d, at, &[n as u8; 100]).await;
+            expected[at as usize..at as usize + 100].fill(n as u8);
+            sleep(env, 1000).await;
+            assert_eq!(bytes(a, d).await, expected, "after {n} s");
+        }
+        assert_eq!((a.counters().layers_merged, b.counters().layers_merged), (1, 0));
+        a.files.close(d, Access::Write);
     });
 }
 
 #[test]
 fn a_guest_waits_for_one_extent_at_most() {
-    let (env, time) = env(1024 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let (d, mut expected) = mixed(a, 150).await;
-            a.files.open(d, Access::Write).await.expect("open");
-            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-            let mut longest = 0;
-            let mut n = 0u64;
-            while a.counters().layers_merged == 0 {
-                n += 1;
-                let at = n * 5_000_011 % (150 * EXTENT - 3000);
-                let began = env.clock.now();
-                put(a, d, at, &[n as u8; 3000]).await;
-                longest = longest.max(env.clock.now().since(began).as_millis());
-                expected[at as usize..at as usize + 3000].fill(n as u8);
-                sleep(&env, 3).await;
-            }
-            assert_eq!(bytes(a, d).await, expected);
-            // A flush takes 5 ms on this LUN, a write 1 ms.
-            assert!(longest < 30, "a write took {longest} ms");
-            assert!(a.counters().merges_copied > 100);
-            a.files.close(d, Access::Write);
-        })
-        .await;
+    on_shared_volume(1024 * MIB, async |env, _, a, _| {
+        let (d, mut expected) = mixed(a, 150).await;
+        a.files.open(d, Access::Write).await.expect("open");
+        a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+        let mut longest = 0;
+        let mut n = 0u64;
+        while a.counters().layers_merged == 0 {
+            n += 1;
+            let at = n * 5_000_011 % (150 * EXTENT - 3000);
+            let began = env.clock.now();
+            put(a, d, at, &[n as u8; 3000]).await;
+            longest = longest.max(env.clock.now().since(began).as_millis());
+            expected[at as usize..at as usize + 3000].fill(n as u8);
+            sleep(env, 3).await;
+        }
+        assert_eq!(bytes(a, d).await, expected);
+        // A flush takes 5 ms on this LUN, a write 1 ms.
+        assert!(longest < 30, "a write took {longest} ms");
+        assert!(a.counters().merges_copied > 100);
+        a.files.close(d, Access::Write);
     });
 }
 
@@ -485,10 +452,8 @@ fn frozen(lun: &MemoryLun, of: &Volume) -> Vec<Inode> {
 fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
     let mut has_failed = 0;
     for nth in 3..7 {
-        let World { env, time, lun } = world();
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        on_volume(DEFAULT_SIZE, async |env, lun| {
+            let a = mount(env, "a").await;
             let (d, expected) = then_unmount(&a, async {
                 let d = disk(&a, "d", 600 * EXTENT).await;
                 for extent in 0..600 {
@@ -500,7 +465,7 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
                 (d, bytes(&a, d).await)
             })
             .await;
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             then_unmount(&b, async {
                 b.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
                 let (reads, until) = (Cell::new(0), Rc::new(Cell::new(Instant::FAR)));
@@ -520,26 +485,26 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
                     (is_needed && fails).then_some(Fault::Fail)
                 });
                 while b.counters().layers_merged == 0 && env.clock.now() < until.get() {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
                 lun.clear_rules();
                 // By then committed changes are checkpointed, and pending ones are not yet
                 // committed.
-                sleep(&env, 2_000).await;
-                let before = frozen(&lun, &b);
+                sleep(env, 2_000).await;
+                let before = frozen(lun, &b);
                 if !before.is_empty() {
                     has_failed += 1;
                     b.sync().await.expect("sync");
-                    sleep(&env, 10_000).await;
-                    assert!(frozen(&lun, &b) == before, "read {nth}");
+                    sleep(env, 10_000).await;
+                    assert!(frozen(lun, &b) == before, "read {nth}");
                 }
                 while b.counters().layers_merged == 0 {
-                    sleep(&env, 1_000).await;
+                    sleep(env, 1_000).await;
                 }
                 assert!(bytes(&b, d).await == expected, "after read {nth} had failed");
             })
             .await;
-            check_clean(&env).await;
+            check_clean(env).await;
         });
     }
     assert!(has_failed > 0, "no merge failed");
@@ -549,23 +514,18 @@ fn a_merge_that_fails_leaves_nothing_pending_on_a_frozen_layer() {
 /// passed for the deleted one.
 #[test]
 fn a_new_snapshot_never_has_the_identity_of_a_deleted_one() {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let d = disk(a, "d", MIB).await;
-            put(a, d, 0, &pattern(MIB as usize, 1)).await;
-            let create = async || {
-                a.disks.snapshot(d, b"s").await.expect("snapshot");
-                a.disks.snapshots(d).await.expect("snapshots").remove(0)
-            };
-            let first = create().await;
-            a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-            sleep(&env, MERGE_MS).await;
-            let second = create().await;
-            assert_eq!(second.layer, first.layer);
-            assert_ne!(second.origin, first.origin);
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, _| {
+        let d = disk(a, "d", MIB).await;
+        put(a, d, 0, &pattern(MIB as usize, 1)).await;
+        let create = async || {
+            a.disks.snapshot(d, b"s").await.expect("snapshot");
+            a.disks.snapshots(d).await.expect("snapshots").remove(0)
+        };
+        let first = create().await;
+        a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+        sleep(env, MERGE_MS).await;
+        let second = create().await;
+        assert_eq!(second.layer, first.layer);
+        assert_ne!(second.origin, first.origin);
     });
 }

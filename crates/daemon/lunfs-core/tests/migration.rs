@@ -17,17 +17,14 @@ use lunfs_format::{Access, LockCall, RangeMode};
 use lunfs_testkit::MemoryMachine;
 
 use crate::support::disks::{disk, put};
-use crate::support::{block_on, env, mkfs, on_two_hosts};
+use crate::support::on_shared_volume;
 
 pub const SOURCE: Option<Client> = Some(Client { pid: 1, start: 1, socket: 1 });
 pub const TARGET: Option<Client> = Some(Client { pid: 2, start: 2, socket: 1 });
 
 pub fn on_a_disk(scenario: impl AsyncFnOnce(&Env, &Rc<Volume>, &Rc<Volume>, FileId)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| scenario(&env, a, b, disk(a, "d", 1 << 20).await).await)
-            .await;
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        scenario(env, a, b, disk(a, "d", 1 << 20).await).await;
     });
 }
 

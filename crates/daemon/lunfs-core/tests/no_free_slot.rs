@@ -11,11 +11,8 @@ use lunfs_format::{BlockNo, SlotNo};
 /// The slot count that `mkfs` uses.
 const SLOTS: u32 = 64;
 
-/// A LUN with room for one journal per slot.
-fn large_world() -> World {
-    let (env, time, lun) = env_with_lun(1 << 30);
-    World { env, time, lun }
-}
+/// Has room for the journals of all slots.
+const LARGE: u64 = 1 << 30;
 
 type Serving = Vec<LocalBoxFuture<'static, StopReason>>;
 
@@ -74,10 +71,8 @@ async fn refused(env: &Env, name: &str) -> lunfs_core::Error {
 /// could not join, however much uninitialised space was left.
 #[test]
 fn every_slot_can_be_joined() {
-    let World { env, time, .. } = large_world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        assert_eq!(occupy_slots(&env).await.len(), SLOTS as usize);
+    on_volume(LARGE, async |env, _| {
+        assert_eq!(occupy_slots(env).await.len(), SLOTS as usize);
     });
 }
 
@@ -85,41 +80,37 @@ fn every_slot_can_be_joined() {
 /// needed a free slot, and no host was left to free one.
 #[test]
 fn mount_succeeds_when_every_slot_has_a_dead_host() {
-    let World { env, time, .. } = large_world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let hosts = occupy_slots_and_kill(&env).await;
+    on_volume(LARGE, async |env, _| {
+        let hosts = occupy_slots_and_kill(env).await;
         drop(hosts);
 
-        let host = mount(&env, "next").await;
+        let host = mount(env, "next").await;
         assert_eq!(host.counters().takeovers_alone, 1);
         let scenario = async {
             let kept =
                 host.dirs.lookup(host.root(), b"kept").await.expect("synced data survives").id;
             assert_eq!(host.data.read(kept, 0, 1 << 20).await.expect("read"), pattern(5000, 1));
             // The other slots are recovered in the normal way.
-            sleep(&env, 100_000).await;
+            sleep(env, 100_000).await;
             assert_eq!(host.counters().takeovers, u64::from(SLOTS));
             host.unmount().await.expect("unmount");
         };
         join(host.serve(), scenario).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 /// A host that may be alive either recovers the others or has to be recovered first.
 #[test]
 fn no_slot_is_freed_while_a_host_may_be_alive() {
-    let World { env, time, lun } = large_world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let hosts = occupy_slots(&env).await;
-        kill(&env, &hosts[..hosts.len() - 1]);
+    on_volume(LARGE, async |env, lun| {
+        let hosts = occupy_slots(env).await;
+        kill(env, &hosts[..hosts.len() - 1]);
         lun.set_rule(|request| {
             assert_eq!(request.op, Op::Read, "at {}", request.at);
             None
         });
-        let why = refused(&env, "next").await;
+        let why = refused(env, "next").await;
         assert_eq!(why.kind, Kind::Busy, "{why}");
         // The failed mount has released all liveness locks.
         let free =
@@ -131,13 +122,11 @@ fn no_slot_is_freed_while_a_host_may_be_alive() {
 /// The host of a damaged slot may be alive under another device name of the LUN.
 #[test]
 fn no_slot_is_freed_while_one_is_damaged() {
-    let World { env, time, lun } = large_world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let hosts = occupy_slots_and_kill(&env).await;
+    on_volume(LARGE, async |env, lun| {
+        let hosts = occupy_slots_and_kill(env).await;
         let slot = hosts[20].superblock().geometry().slot_offset(SlotNo(20));
         lun.put(slot, &[0xEE; 512]);
-        let why = refused(&env, "next").await;
+        let why = refused(env, "next").await;
         assert_eq!(why.kind, Kind::Busy, "{why}");
     });
 }
@@ -146,25 +135,23 @@ fn no_slot_is_freed_while_one_is_damaged() {
 /// no other host replays or joins until it exits.
 #[test]
 fn a_failed_replay_write_without_a_slot_blocks_other_mounts() {
-    let World { env, time, lun } = large_world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let hosts = occupy_slots_and_kill(&env).await;
+    on_volume(LARGE, async |env, lun| {
+        let hosts = occupy_slots_and_kill(env).await;
         let root: BlockNo = hosts[0].root().addr;
         lun.set_rule(move |request| {
             let matches = request.op == Op::Write && request.at == root.plus(1).offset();
             matches.then_some(Fault::Fail)
         });
-        let why = refused(&env, "next").await;
+        let why = refused(env, "next").await;
         assert_eq!(why.kind, Kind::Stopped, "{why}");
         lun.clear_rules();
-        let why = refused(&env, "after").await;
+        let why = refused(env, "after").await;
         assert_eq!(why.kind, Kind::Busy, "{why}");
 
         // The process exits, which releases its liveness locks.
         (0..SLOTS).for_each(|slot| env.fence.release_liveness_lock(SlotNo(slot)));
         drop(hosts);
-        let host = mount(&env, "last").await;
+        let host = mount(env, "last").await;
         let scenario = async {
             host.dirs.lookup(host.root(), b"kept").await.expect("synced data survives");
         };

@@ -12,12 +12,11 @@ use lunfs_format::Sizes;
 
 /// Formats, mounts, runs `scenario`, unmounts and checks the volume.
 fn with_volume(scenario: impl AsyncFnOnce(&Rc<Volume>)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        let volume = mount(&env, "a").await;
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        let volume = mount(env, "a").await;
         then_unmount(&volume, scenario(&volume)).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -282,10 +281,9 @@ fn a_huge_sparse_file_is_punched_at_once() {
 
 #[test]
 fn a_read_only_mount_refuses_every_change() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        let a = mount(&env, "a").await;
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        let a = mount(env, "a").await;
         let (f, d) = then_unmount(&a, async {
             let d = disk(&a, "d", 1 << 20).await;
             a.disks.snapshot(d, b"s").await.expect("snapshot");
@@ -328,6 +326,6 @@ fn a_read_only_mount_refuses_every_change() {
             }
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }

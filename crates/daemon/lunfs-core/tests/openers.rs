@@ -20,14 +20,9 @@ async fn sharing(host: &Volume, file: FileId) -> Sharing {
 
 /// Runs `scenario` on two hosts and one file.
 fn on_a_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let file = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
-            scenario(a, b, file).await;
-        })
-        .await;
+    on_shared_volume(256 << 20, async |_, _, a, b| {
+        let file = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
+        scenario(a, b, file).await;
     });
 }
 
@@ -92,10 +87,8 @@ fn opener_entries_are_hidden_from_applications() {
 
 #[test]
 fn a_host_that_was_recovered_has_nothing_open() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(256 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
@@ -107,11 +100,11 @@ fn a_host_that_was_recovered_has_nothing_open() {
         // `a` dies: it is no longer polled.
         env.fence.release_liveness_lock(a.slot());
         let scenario = async {
-            wait_for_takeovers(&env, &b, 1).await;
+            wait_for_takeovers(env, &b, 1).await;
             assert_eq!(sharing(&b, f).await, Sharing::Alone);
             b.unmount().await.expect("unmount");
         };
         join(serve_b, scenario).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }

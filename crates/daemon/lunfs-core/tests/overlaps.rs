@@ -56,15 +56,13 @@ async fn flush_beside_held_write(env: &Env, lun: &MemoryLun, host: &Volume, othe
 /// and fsync would do nothing.
 #[test]
 fn a_flush_does_not_cover_a_concurrent_write() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = while_serving(a.serve(), async {
             let (slow, other) = (synced_file(&a, "f", 1).await, synced_file(&a, "g", 2).await);
             let new = pattern(BLOCK_SIZE, 3);
             lun.once(Fault::Hold, move |request| *request.data == *new);
-            let flushed_meanwhile = flush_beside_held_write(&env, &lun, &a, other);
+            let flushed_meanwhile = flush_beside_held_write(env, lun, &a, other);
             let write = a.data.write(slow, 0, pattern(BLOCK_SIZE, 3));
             join(write, flushed_meanwhile).await.0.expect("writes");
             a.data.fsync(slow).await.expect("fsync");
@@ -72,17 +70,15 @@ fn a_flush_does_not_cover_a_concurrent_write() {
         })
         .await;
         lun.lose_power();
-        assert_survives(&env, &a, id, 3).await;
+        assert_survives(env, &a, id, 3).await;
     });
 }
 
 /// The lock of a new file must be durable before its record.
 #[test]
 fn a_flush_does_not_cover_a_concurrent_lock_write() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = while_serving(a.serve(), async {
             let other = synced_file(&a, "g", 2).await;
             lun.once(Fault::Hold, |request| request.writes(kind::LOCK));
@@ -91,12 +87,12 @@ fn a_flush_does_not_cover_a_concurrent_lock_write() {
                 a.data.fsync(id).await.expect("fsync");
                 id
             };
-            join(made, flush_beside_held_write(&env, &lun, &a, other)).await.0
+            join(made, flush_beside_held_write(env, lun, &a, other)).await.0
         })
         .await;
         lun.lose_power();
         lun.clear_rules();
-        recover_and_check(&env, &[&a], async |b| {
+        recover_and_check(env, &[&a], async |b| {
             b.files.getattr(id).await.expect("synced data survives");
         })
         .await;
@@ -107,10 +103,8 @@ fn a_flush_does_not_cover_a_concurrent_lock_write() {
 /// submissions.
 #[test]
 fn a_completed_flush_does_not_stand_in_for_a_later_one() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = while_serving(a.serve(), async {
             let (id, other) = (synced_file(&a, "f", 1).await, synced_file(&a, "g", 2).await);
             // The checkpoint writes for 100 ms and then flushes.
@@ -126,7 +120,7 @@ fn a_completed_flush_does_not_stand_in_for_a_later_one() {
                 }
             });
             while !is_checkpointing.get() {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
             }
             a.data.write(other, 0, pattern(BLOCK_SIZE, 4)).await.expect("write");
             let flushes = lun.stats().flushes;
@@ -135,7 +129,7 @@ fn a_completed_flush_does_not_stand_in_for_a_later_one() {
                 pending::<()>().await;
             };
             let second = async {
-                sleep(&env, 10).await;
+                sleep(env, 10).await;
                 assert_eq!(lun.stats().flushes, flushes + 1, "only the first flush is in flight");
                 a.data.write(id, 0, pattern(BLOCK_SIZE, 3)).await.expect("write");
                 a.data.fsync(id).await.expect("fsync");
@@ -146,7 +140,7 @@ fn a_completed_flush_does_not_stand_in_for_a_later_one() {
         })
         .await;
         lun.lose_power();
-        assert_survives(&env, &a, id, 3).await;
+        assert_survives(env, &a, id, 3).await;
     });
 }
 
@@ -197,22 +191,15 @@ async fn assert_intact(host: &Volume, files: &[FileId]) {
 /// If the dirty image of a freed node were kept, the next checkpoint would write it over file data.
 #[test]
 fn a_checkpoint_does_not_write_freed_nodes() {
-    let World { env, time, .. } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let before = a.counters().checkpoints;
-            Names::create(&a).await.unlink_all(&a).await;
-            let files = small_files(&a).await;
-            assert_eq!(a.counters().checkpoints, before, "no checkpoint yet");
-            while a.counters().checkpoints == before {
-                sleep(&env, 10).await;
-            }
-            assert_intact(&a, &files).await;
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(DEFAULT_SIZE, async |env, _, a| {
+        let before = a.counters().checkpoints;
+        Names::create(a).await.unlink_all(a).await;
+        let files = small_files(a).await;
+        assert_eq!(a.counters().checkpoints, before, "no checkpoint yet");
+        while a.counters().checkpoints == before {
+            sleep(env, 10).await;
+        }
+        assert_intact(a, &files).await;
     });
 }
 
@@ -229,10 +216,8 @@ fn a_block_changed_during_its_checkpoint_is_checkpointed_again() {
 /// Syncs a change during a checkpoint. Power fails after `checkpoints` checkpoints, counting that
 /// one.
 fn synced_during_a_checkpoint(checkpoints: u64) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let id = while_serving(a.serve(), async {
             let id = synced_file(&a, "f", 1).await;
             let before = a.counters().checkpoints;
@@ -245,20 +230,20 @@ fn synced_during_a_checkpoint(checkpoints: u64) {
                 if is_inode { lands_after(1_000) } else { None }
             });
             while !is_checkpointing.get() {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
             }
             let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
             a.files.setattr(id, mode).await.expect("setattr");
             a.data.fsync(id).await.expect("fsync");
             assert_eq!(a.counters().checkpoints, before, "the checkpoint is still in flight");
             while a.counters().checkpoints < before + checkpoints {
-                sleep(&env, 10).await;
+                sleep(env, 10).await;
             }
             id
         })
         .await;
         lun.lose_power();
-        recover_and_check(&env, &[&a], async |b| {
+        recover_and_check(env, &[&a], async |b| {
             assert_eq!(
                 b.files.getattr(id).await.expect("getattr").mode & 0o777,
                 0o600,
@@ -272,39 +257,30 @@ fn synced_during_a_checkpoint(checkpoints: u64) {
 /// Otherwise the old node lands over the file that has reused its block.
 #[test]
 fn freed_blocks_wait_for_checkpoint_writes_in_flight() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let names = Names::create(&a).await;
-            let is_checkpointing = Rc::new(Cell::new(false));
-            let seen = is_checkpointing.clone();
-            lun.set_rule(move |request| {
-                let is_node = kind_of(&request.data) == Some(kind::NODE);
-                seen.set(seen.get() || is_node);
-                if is_node { lands_after(3_000) } else { None }
-            });
-            while !is_checkpointing.get() {
-                sleep(&env, 10).await;
-            }
-            names.unlink_all(&a).await;
-            let files = small_files(&a).await;
-            sleep(&env, 5_000).await;
-            assert_intact(&a, &files).await;
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(DEFAULT_SIZE, async |env, lun, a| {
+        let names = Names::create(a).await;
+        let is_checkpointing = Rc::new(Cell::new(false));
+        let seen = is_checkpointing.clone();
+        lun.set_rule(move |request| {
+            let is_node = kind_of(&request.data) == Some(kind::NODE);
+            seen.set(seen.get() || is_node);
+            if is_node { lands_after(3_000) } else { None }
+        });
+        while !is_checkpointing.get() {
+            sleep(env, 10).await;
+        }
+        names.unlink_all(a).await;
+        let files = small_files(a).await;
+        sleep(env, 5_000).await;
+        assert_intact(a, &files).await;
     });
 }
 
 /// Otherwise the claim is handed back, and the write may land after the next host's replay.
 #[test]
 fn a_read_error_does_not_hide_a_failed_replay_write() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let Crash { b, victim, .. } = crash(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let Crash { b, victim, .. } = crash(env).await;
         let (unread, unwritten) = (b.volume.root().addr, victim.addr.plus(1));
         assert!(unread < unwritten, "the error of the read comes first");
         lun.set_rule(move |request| {
@@ -315,7 +291,7 @@ fn a_read_error_does_not_hide_a_failed_replay_write() {
             };
             fails.then_some(Fault::Fail)
         });
-        let stopped = within(&env, 30_000, b.serve).await;
+        let stopped = within(env, 30_000, b.serve).await;
         assert!(fence_reason(stopped).contains("replay of slot 0 failed"));
         assert_eq!(b.volume.counters().claims_handed_back, 0);
     });

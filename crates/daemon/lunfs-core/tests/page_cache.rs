@@ -12,10 +12,9 @@ use tokio::sync::Semaphore;
 
 /// Runs `scenario` on two hosts, with a file that the first one has open for writing.
 fn with_open_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        on_two_hosts(&env, async |a, b| {
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        on_two_hosts(env, async |a, b| {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.files.open(id, Access::Write).await.expect("open");
             a.data.write(id, 0, pattern(8192, 1)).await.expect("write");
@@ -161,10 +160,9 @@ impl PageCache for StalledCache {
 /// other host released the lock.
 #[test]
 fn a_signal_interrupts_a_queued_write() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        on_two_hosts(&env, async |a, b| {
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        on_two_hosts(env, async |a, b| {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(8192, 1)).await.expect("write");
             let cache =
@@ -180,7 +178,7 @@ fn a_signal_interrupts_a_queued_write() {
                 assert_eq!(written.expect_err("interrupted").kind, Kind::Interrupted);
                 cache.may_finish.add_permits(1);
             };
-            let (first, ()) = within(&env, 3000, join(first, second)).await;
+            let (first, ()) = within(env, 3000, join(first, second)).await;
             first.expect("not interrupted");
             assert_eq!(a.data.read(id, 0, 6).await.expect("read")[..5], *b"first");
         })

@@ -20,12 +20,10 @@ async fn stored_lock(env: &Env, v: &Volume, at: BlockNo) -> Option<Lock> {
 /// group that the faster one had acquired, so another host could acquire it too.
 #[test]
 fn two_tasks_do_not_both_initialise_the_same_groups() {
-    let (env, time) = env(1 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let x = mount(&env, "x").await;
-        let y = mount(&env, "y").await;
-        let a = mount(&env, "a").await;
+    on_volume(1 << 30, async |env, _| {
+        let x = mount(env, "x").await;
+        let y = mount(env, "y").await;
+        let a = mount(env, "a").await;
         let work = async {
             let mut ids = Vec::new();
             for i in 0..8 {
@@ -47,7 +45,7 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
                 }
             });
             let late = a.dirs.create(a.root(), b"late", file()).await.expect("create").id;
-            let (ar, er) = (&a, &env);
+            let (ar, er) = (&a, env);
             let ninth = async {
                 er.clock.sleep_until(lunfs_core::env::Instant(1_275_000_000)).await;
                 ar.data.write(late, 0, pattern(1 << 20, 9)).await.expect("write");
@@ -56,7 +54,7 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
             a.sync().await.expect("sync");
             let mut bad = 0;
             for l in a.locks() {
-                let d = stored_lock(&env, &a, l.addr).await;
+                let d = stored_lock(env, &a, l.addr).await;
                 if d.is_none_or(|d| d.generation != l.generation || d.holder != l.holder) {
                     bad += 1;
                 }
@@ -72,10 +70,8 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
 /// leaked the run.
 #[test]
 fn truncating_and_extending_frees_the_old_tail() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         let work = async {
             let id = a.dirs.create(a.root(), b"first", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10000, 1)).await.expect("write");
@@ -91,7 +87,7 @@ fn truncating_and_extending_frees_the_old_tail() {
             a.data.write(id, 100 << 10, pattern(10_000, 1)).await.expect("write");
             a.sync().await.expect("sync");
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-            sleep(&env, 20_000).await;
+            sleep(env, 20_000).await;
             a.sync().await.expect("sync");
             let after = a.store.space().await.expect("space").free;
             assert_eq!(before, after);
@@ -104,20 +100,18 @@ fn truncating_and_extending_frees_the_old_tail() {
 /// found nothing to flush.
 #[test]
 fn fsync_after_reopening_flushes_overwrites() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let work = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.files.open(id, Access::Write).await.expect("open");
             a.data.write(id, 0, pattern(256 << 10, 1)).await.expect("write");
             a.data.fsync(id).await.expect("fsync");
-            sleep(&env, 7000).await;
+            sleep(env, 7000).await;
             a.data.write(id, 0, pattern(256 << 10, 2)).await.expect("write");
             let written = lun.stats().flushes;
             a.files.close(id, Access::Write);
-            sleep(&env, 900).await;
+            sleep(env, 900).await;
             a.files.open(id, Access::Write).await.expect("open");
             a.data.fsync(id).await.expect("fsync");
             let now = lun.stats().flushes;
@@ -150,11 +144,9 @@ fn cached_state_is_not_served_after_the_lease_expires() {
 /// Such runs go on the orphan list, and were freed only at the next mount.
 #[test]
 fn space_in_another_hosts_groups_is_freed_while_mounted() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let work = async {
             let id = a.dirs.create(a.root(), b"first", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(10000, 1)).await.expect("write");
@@ -166,7 +158,7 @@ fn space_in_another_hosts_groups_is_freed_while_mounted() {
             }
             a.sync().await.expect("sync");
             b.dirs.unlink(b.root(), b"f").await.expect("unlink");
-            sleep(&env, 300_000).await;
+            sleep(env, 300_000).await;
             let after = a.store.space().await.expect("space").free;
             assert!(after + 100 > before);
         };
@@ -177,14 +169,12 @@ fn space_in_another_hosts_groups_is_freed_while_mounted() {
 /// Two concurrent recoveries each freed every run, the second time possibly after its reuse.
 #[test]
 fn orphans_of_two_dead_hosts_are_freed_once() {
-    let (env, time) = env(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let d = mount(&env, "d").await;
+    on_volume(512 << 20, async |env, _| {
+        let d = mount(env, "d").await;
         let scenario = async {
-            let b = mount(&env, "b").await;
-            let c = mount(&env, "c").await;
-            let a = mount(&env, "a").await;
+            let b = mount(env, "b").await;
+            let c = mount(env, "c").await;
+            let a = mount(env, "a").await;
             let work = async {
                 let work = async {
                     for f in 0..4 {
@@ -205,7 +195,7 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
                     for f in 2..4 {
                         c.dirs.unlink(c.root(), format!("f{f}").as_bytes()).await.expect("unlink");
                     }
-                    sleep(&env, 5_000).await;
+                    sleep(env, 5_000).await;
                     b.sync().await.expect("sync");
                     c.sync().await.expect("sync");
                 };
@@ -213,9 +203,9 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
                 env.fence.release_liveness_lock(b.slot());
                 env.fence.release_liveness_lock(c.slot());
                 while d.counters().takeovers + a.counters().takeovers < 2 {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
-                sleep(&env, 60_000).await;
+                sleep(env, 60_000).await;
             };
             while_serving(a.serve(), work).await;
         };
@@ -228,10 +218,8 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
 /// its own list for ever.
 #[test]
 fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
-    let (env, time, lun) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(512 << 20, async |env, lun| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let heartbeat_of = |v: &Volume| {
             let bytes = lun.get(HEARTBEAT_START.plus(v.slot().0.into()).offset(), SECTOR);
             Heartbeat::decode(&bytes, v.superblock().volume, v.slot()).expect("decode")
@@ -248,13 +236,13 @@ fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
             (joining.state, joining.journal) = (HeartbeatState::Joining, heartbeat_of(&a).journal);
             let at = HEARTBEAT_START.plus(b.slot().0.into()).offset();
             lun.put(at, &joining.encode(b.superblock().volume)[..]);
-            wait_for_takeovers(&env, &a, 1).await;
-            sleep(&env, 30_000).await;
+            wait_for_takeovers(env, &a, 1).await;
+            sleep(env, 30_000).await;
             let kept = a.data.read(deleted, 0, 70_000).await.expect("it is open");
             assert_eq!(kept, pattern(70_000, 1));
         };
-        within(&env, 60_000, then_unmount(&a, work)).await;
-        check_clean(&env).await;
+        within(env, 60_000, then_unmount(&a, work)).await;
+        check_clean(env).await;
     });
 }
 
@@ -262,10 +250,8 @@ fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
 /// slot is not replayed.
 #[test]
 fn files_synced_during_unmount_survive() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         let acked = std::cell::RefCell::new(Vec::new());
         let work = async {
             let user = async {
@@ -284,14 +270,14 @@ fn files_synced_during_unmount_survive() {
                 }
             };
             let leave = async {
-                sleep(&env, 300).await;
+                sleep(env, 300).await;
                 a.unmount().await.expect("unmount");
             };
             join(user, leave).await;
         };
         join(a.serve(), work).await;
         env.fence.release_liveness_lock(a.slot());
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let work = async {
             let mut lost = vec![];
             let acked = acked.borrow().clone();
@@ -311,15 +297,13 @@ fn files_synced_during_unmount_survive() {
 /// the leftover lock for the checkpointed inode.
 #[test]
 fn replay_does_not_mistake_a_leftover_lock_for_an_inode() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let b = mount(&env, "b").await;
+    on_volume(256 << 20, async |env, _| {
+        let b = mount(env, "b").await;
         let scenario = async {
             // One data block shifts the second file, so its lock lands where its inode will be in
             // the next round.
             for len in [3000, 100] {
-                let a = mount(&env, "a").await;
+                let a = mount(env, "a").await;
                 let work = async {
                     let x = a.dirs.create(a.root(), b"x", file()).await.expect("create").id;
                     a.data.write(x, 0, pattern(len, 1)).await.expect("write");
@@ -333,7 +317,7 @@ fn replay_does_not_mistake_a_leftover_lock_for_an_inode() {
                 let takeovers = b.counters().takeovers;
                 env.fence.release_liveness_lock(a.slot());
                 drop(a);
-                wait_for_takeovers(&env, &b, takeovers + 1).await;
+                wait_for_takeovers(env, &b, takeovers + 1).await;
             }
             let y = b.dirs.lookup(b.root(), b"y").await.expect("synced data survives").id;
             assert_eq!(
@@ -441,11 +425,9 @@ fn a_request_to_a_busy_host_does_not_need_a_second_ring() {
 /// it. The synced file was lost when the host died.
 #[test]
 fn a_late_ring_does_not_free_the_lock_of_a_file_being_created() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        let b = mount(&env, "b").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let (mut serve_a, mut serve_b) = (Box::pin(a.serve()), Box::pin(b.serve()));
         let old = while_serving(join(&mut serve_a, &mut serve_b), async {
             let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
@@ -472,7 +454,7 @@ fn a_late_ring_does_not_free_the_lock_of_a_file_being_created() {
         let makes = async {
             a.dirs.unlink(a.root(), b"old").await.expect("unlink");
             a.data.fsync(a.root()).await.expect("fsync");
-            sleep(&env, 2000).await;
+            sleep(env, 2000).await;
             // A disk's lock is written before it counts as held.
             let new = a.disks.create_disk(a.root(), b"new", file(), 4096).await.expect("create").id;
             assert_eq!(new.addr, old.addr);

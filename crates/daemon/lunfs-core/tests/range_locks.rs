@@ -41,14 +41,9 @@ async fn new_file(v: &Volume) -> FileId {
 
 /// Runs `scenario` on two hosts and one file.
 fn on_a_file(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>, FileId)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let file = new_file(a).await;
-            scenario(a, b, file).await;
-        })
-        .await;
+    on_shared_volume(256 << 20, async |_, _, a, b| {
+        let file = new_file(a).await;
+        scenario(a, b, file).await;
     });
 }
 
@@ -146,70 +141,58 @@ fn flock_and_fcntl_do_not_see_each_other() {
 /// The holder relocks immediately and must not overtake the waiter.
 #[test]
 fn a_remote_waiter_is_not_starved() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            let all = range(1, 0..=LOCK_LAST, WRITE);
-            let greedy = async {
-                loop {
-                    lock(a, f, all).await.expect("lock");
-                    sleep(&env, 1).await;
-                    a.file_locks.unlock_range(f, &all).await.expect("unlock_range");
-                }
-            };
-            let patient = async {
-                for _ in 0..20 {
-                    within(&env, 1000, lock(b, f, all)).await.expect("not starved");
-                    b.file_locks.unlock_range(f, &all).await.expect("unlock_range");
-                }
-            };
-            while_serving::<(), _>(greedy, patient).await;
-        })
-        .await;
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = new_file(a).await;
+        let all = range(1, 0..=LOCK_LAST, WRITE);
+        let greedy = async {
+            loop {
+                lock(a, f, all).await.expect("lock");
+                sleep(env, 1).await;
+                a.file_locks.unlock_range(f, &all).await.expect("unlock_range");
+            }
+        };
+        let patient = async {
+            for _ in 0..20 {
+                within(env, 1000, lock(b, f, all)).await.expect("not starved");
+                b.file_locks.unlock_range(f, &all).await.expect("unlock_range");
+            }
+        };
+        while_serving::<(), _>(greedy, patient).await;
     });
 }
 
 #[test]
 fn a_write_lock_excludes_all_processes_of_both_hosts() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            let inside = std::cell::Cell::new(0);
-            let work = async |host: &Volume, id: u64| {
-                for round in 0..8 {
-                    lock(host, f, range(id, 7..=7, WRITE)).await.expect("lock");
-                    assert_eq!(inside.replace(1), 0, "two holders");
-                    sleep(&env, (id + round) % 4).await;
-                    inside.set(0);
-                    if round % 2 == 0 {
-                        host.file_locks
-                            .unlock_range(f, &range(id, 0..=10, WRITE))
-                            .await
-                            .expect("unlock_range");
-                    } else {
-                        host.file_locks.unlock_on_close(f, ClosedOwner::Process(id)).await;
-                    }
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = new_file(a).await;
+        let inside = std::cell::Cell::new(0);
+        let work = async |host: &Volume, id: u64| {
+            for round in 0..8 {
+                lock(host, f, range(id, 7..=7, WRITE)).await.expect("lock");
+                assert_eq!(inside.replace(1), 0, "two holders");
+                sleep(env, (id + round) % 4).await;
+                inside.set(0);
+                if round % 2 == 0 {
+                    host.file_locks
+                        .unlock_range(f, &range(id, 0..=10, WRITE))
+                        .await
+                        .expect("unlock_range");
+                } else {
+                    host.file_locks.unlock_on_close(f, ClosedOwner::Process(id)).await;
                 }
-            };
-            let all = (0..4).flat_map(|id| [work(a, id), work(b, id)]);
-            within(&env, 120_000, join_all(all)).await;
-            assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
-        })
-        .await;
+            }
+        };
+        let all = (0..4).flat_map(|id| [work(a, id), work(b, id)]);
+        within(env, 120_000, join_all(all)).await;
+        assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
     });
 }
 
 /// The locks must hold until then.
 #[test]
 fn recovery_releases_the_locks_of_a_dead_host() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(256 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
@@ -225,22 +208,20 @@ fn recovery_releases_the_locks_of_a_dead_host() {
         env.fence.release_liveness_lock(a.slot());
         let scenario = async {
             assert_eq!(b.counters().takeovers, 0);
-            within(&env, 5000, lock(&b, f, range(1, ALL, WRITE))).await.expect("gets it");
+            within(env, 5000, lock(&b, f, range(1, ALL, WRITE))).await.expect("gets it");
             assert_eq!(b.counters().takeovers, 1);
             try_lock(&b, f, flock(1, WRITE)).await.expect("is free as well");
             b.unmount().await.expect("unmount");
         };
         join(serve_b, scenario).await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
 #[test]
 fn a_waiter_gets_the_lock_when_its_holder_dies() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+    on_volume(256 << 20, async |env, _| {
+        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
@@ -252,16 +233,15 @@ fn a_waiter_gets_the_lock_when_its_holder_dies() {
         let waiting = lock(&b, f, range(1, ALL, WRITE));
         let scenario = async {
             let die = async {
-                sleep(&env, 3000).await;
+                sleep(env, 3000).await;
                 env.fence.release_liveness_lock(a.slot());
             };
-            let (acquired, ()) = join(within(&env, 6000, waiting), die).await;
+            let (acquired, ()) = join(within(env, 6000, waiting), die).await;
             acquired.expect("gets it");
             b.unmount().await.expect("unmount");
         };
         // `a` serves until it dies.
-        let a_lives =
-            futures_util::future::select(Box::pin(a.serve()), Box::pin(sleep(&env, 3000)));
+        let a_lives = futures_util::future::select(Box::pin(a.serve()), Box::pin(sleep(env, 3000)));
         join(join(serve_b, a_lives), scenario).await;
     });
 }
@@ -269,172 +249,147 @@ fn a_waiter_gets_the_lock_when_its_holder_dies() {
 /// As when a waiting process is killed.
 #[test]
 fn a_cancelled_request_blocks_no_other() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            let mut cancelled = 0;
-            for pause in 0..60 {
-                try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
-                let waiter = LockWaiter::new(true);
-                let waits = range(2, ALL, WRITE);
-                let waits = b.file_locks.lock_range(f, &waits, &waiter);
-                let gives_up = async {
-                    sleep(&env, 300).await;
-                    let unlocked = async {
-                        a.file_locks
-                            .unlock_range(f, &range(1, ALL, WRITE))
-                            .await
-                            .expect("unlock_range");
-                    };
-                    let given_up = async {
-                        sleep(&env, pause).await;
-                        waiter.cancel()
-                    };
-                    join(unlocked, given_up).await.1
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = new_file(a).await;
+        let mut cancelled = 0;
+        for pause in 0..60 {
+            try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
+            let waiter = LockWaiter::new(true);
+            let waits = range(2, ALL, WRITE);
+            let waits = b.file_locks.lock_range(f, &waits, &waiter);
+            let gives_up = async {
+                sleep(env, 300).await;
+                let unlocked = async {
+                    a.file_locks
+                        .unlock_range(f, &range(1, ALL, WRITE))
+                        .await
+                        .expect("unlock_range");
                 };
-                let (done, is_given_up) = join(waits, gives_up).await;
-                cancelled += u32::from(is_given_up);
-                match done {
-                    Ok(()) => assert!(!is_given_up, "a cancelled request succeeded"),
-                    Err(e) => assert_eq!((e.kind, is_given_up), (Kind::Interrupted, true)),
-                }
-                b.file_locks.unlock_on_close(f, ClosedOwner::Process(2)).await;
-                within(&env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
-                a.file_locks.unlock_on_close(f, ClosedOwner::Process(3)).await;
+                let given_up = async {
+                    sleep(env, pause).await;
+                    waiter.cancel()
+                };
+                join(unlocked, given_up).await.1
+            };
+            let (done, is_given_up) = join(waits, gives_up).await;
+            cancelled += u32::from(is_given_up);
+            match done {
+                Ok(()) => assert!(!is_given_up, "a cancelled request succeeded"),
+                Err(e) => assert_eq!((e.kind, is_given_up), (Kind::Interrupted, true)),
             }
-            assert!((1..60).contains(&cancelled), "the pauses do not span the grant: {cancelled}");
-            assert_eq!(b.file_locks.range_locks(f).await.expect("range_locks"), []);
-        })
-        .await;
+            b.file_locks.unlock_on_close(f, ClosedOwner::Process(2)).await;
+            within(env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
+            a.file_locks.unlock_on_close(f, ClosedOwner::Process(3)).await;
+        }
+        assert!((1..60).contains(&cancelled), "the pauses do not span the grant: {cancelled}");
+        assert_eq!(b.file_locks.range_locks(f).await.expect("range_locks"), []);
     });
 }
 
 /// The waiter gets an I/O error after its lock has been granted.
 #[test]
 fn a_failed_request_blocks_no_other() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
-            let unlocks = async {
-                sleep(&env, 300).await;
-                a.file_locks.unlock_range(f, &range(1, ALL, WRITE)).await.expect("unlock_range");
-                lun.set_rule(move |request| {
-                    let is_file = request.at == f.addr.offset() && request.op == Op::Read;
-                    is_file.then_some(Fault::Fail)
-                });
-            };
-            let (done, ()) = join(lock(b, f, range(2, ALL, WRITE)), unlocks).await;
-            assert_eq!(done.expect_err("cannot be read").kind, Kind::Io);
-            lun.clear_rules();
-            within(&env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
-        })
-        .await;
+    on_shared_volume(DEFAULT_SIZE, async |env, lun, a, b| {
+        let f = new_file(a).await;
+        try_lock(a, f, range(1, ALL, WRITE)).await.expect("is free");
+        let unlocks = async {
+            sleep(env, 300).await;
+            a.file_locks.unlock_range(f, &range(1, ALL, WRITE)).await.expect("unlock_range");
+            lun.set_rule(move |request| {
+                let is_file = request.at == f.addr.offset() && request.op == Op::Read;
+                is_file.then_some(Fault::Fail)
+            });
+        };
+        let (done, ()) = join(lock(b, f, range(2, ALL, WRITE)), unlocks).await;
+        assert_eq!(done.expect_err("cannot be read").kind, Kind::Io);
+        lun.clear_rules();
+        within(env, 2000, lock(a, f, range(3, ALL, WRITE))).await.expect("gets it");
     });
 }
 
 /// Each of two processes waits for the file that the other has locked.
 #[test]
 fn deadlocks_are_detected_only_within_one_host() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            let g = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
-            for other in [a, b] {
-                try_lock(a, f, range(1, 0..=0, WRITE)).await.expect("is free");
-                try_lock(other, g, range(2, 0..=0, WRITE)).await.expect("is free");
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = new_file(a).await;
+        let g = a.dirs.create(a.root(), b"g", file()).await.expect("create").id;
+        for other in [a, b] {
+            try_lock(a, f, range(1, 0..=0, WRITE)).await.expect("is free");
+            try_lock(other, g, range(2, 0..=0, WRITE)).await.expect("is free");
+            let waiter = LockWaiter::new(true);
+            let first = range(1, 0..=0, WRITE);
+            let first = a.file_locks.lock_range(g, &first, &waiter);
+            let second = async {
+                sleep(env, 200).await;
                 let waiter = LockWaiter::new(true);
-                let first = range(1, 0..=0, WRITE);
-                let first = a.file_locks.lock_range(g, &first, &waiter);
-                let second = async {
-                    sleep(&env, 200).await;
-                    let waiter = LockWaiter::new(true);
-                    let range = range(2, 0..=0, WRITE);
-                    let second = other.file_locks.lock_range(f, &range, &waiter);
-                    let later = async {
-                        sleep(&env, 5000).await;
-                        waiter.cancel()
-                    };
-                    let (second, _) = join(second, later).await;
-                    second.expect_err("the first one waits for it").kind
+                let range = range(2, 0..=0, WRITE);
+                let second = other.file_locks.lock_range(f, &range, &waiter);
+                let later = async {
+                    sleep(env, 5000).await;
+                    waiter.cancel()
                 };
-                let both = async {
-                    let kind = second.await;
-                    other.file_locks.unlock_on_close(g, ClosedOwner::Process(2)).await;
-                    kind
-                };
-                let (first, kind) = join(first, both).await;
-                first.expect("granted after the unlock");
-                let is_here = Rc::ptr_eq(a, other);
-                assert_eq!(kind, if is_here { Kind::Deadlock } else { Kind::Interrupted });
-                a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
-                a.file_locks.unlock_on_close(g, ClosedOwner::Process(1)).await;
-            }
-        })
-        .await;
+                let (second, _) = join(second, later).await;
+                second.expect_err("the first one waits for it").kind
+            };
+            let both = async {
+                let kind = second.await;
+                other.file_locks.unlock_on_close(g, ClosedOwner::Process(2)).await;
+                kind
+            };
+            let (first, kind) = join(first, both).await;
+            first.expect("granted after the unlock");
+            let is_here = Rc::ptr_eq(a, other);
+            assert_eq!(kind, if is_here { Kind::Deadlock } else { Kind::Interrupted });
+            a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+            a.file_locks.unlock_on_close(g, ClosedOwner::Process(1)).await;
+        }
     });
 }
 
 /// The lock table spills into its own blocks and frees them again.
 #[test]
 fn a_file_has_room_for_a_thousand_locks_and_refuses_more() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let f = new_file(a).await;
-            a.files
-                .set_xattr(f, b"user.a", &pattern(3000, 1), XattrMode::Any)
-                .await
-                .expect("set_xattr");
-            let blocks = a.files.getattr(f).await.expect("getattr").blocks;
-            for n in 0..1024 {
-                try_lock(a, f, range(1, 2 * n..=2 * n, WRITE)).await.expect("has room");
-            }
-            let one_more = try_lock(a, f, range(1, 3000..=3000, WRITE)).await;
-            assert_eq!(one_more.expect_err("there are too many").kind, Kind::NoLocks);
-            refused(try_lock(b, f, range(1, 2046..=2046, READ)).await);
-            assert_eq!(b.files.list_xattrs(f).await.expect("list_xattrs"), [b"user.a".to_vec()]);
-            let value = b.files.get_xattr(f, b"user.a").await.expect("get_xattr");
-            assert_eq!(value, pattern(3000, 1));
-            check_mounted(&env).await;
-            // Coalesces all locks into one.
-            try_lock(a, f, range(1, 0..=2047, WRITE)).await.expect("joins them");
-            let all: Vec<RangeLock> = b.file_locks.range_locks(f).await.expect("range_locks");
-            assert_eq!(all.len(), 1);
-            a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
-            let left = a.files.getattr(f).await.expect("getattr").blocks;
-            assert!(left <= blocks + 2, "{left} blocks, {blocks} before");
-        })
-        .await;
+    on_shared_volume(256 << 20, async |env, _, a, b| {
+        let f = new_file(a).await;
+        a.files
+            .set_xattr(f, b"user.a", &pattern(3000, 1), XattrMode::Any)
+            .await
+            .expect("set_xattr");
+        let blocks = a.files.getattr(f).await.expect("getattr").blocks;
+        for n in 0..1024 {
+            try_lock(a, f, range(1, 2 * n..=2 * n, WRITE)).await.expect("has room");
+        }
+        let one_more = try_lock(a, f, range(1, 3000..=3000, WRITE)).await;
+        assert_eq!(one_more.expect_err("there are too many").kind, Kind::NoLocks);
+        refused(try_lock(b, f, range(1, 2046..=2046, READ)).await);
+        assert_eq!(b.files.list_xattrs(f).await.expect("list_xattrs"), [b"user.a".to_vec()]);
+        let value = b.files.get_xattr(f, b"user.a").await.expect("get_xattr");
+        assert_eq!(value, pattern(3000, 1));
+        check_mounted(env).await;
+        // Coalesces all locks into one.
+        try_lock(a, f, range(1, 0..=2047, WRITE)).await.expect("joins them");
+        let all: Vec<RangeLock> = b.file_locks.range_locks(f).await.expect("range_locks");
+        assert_eq!(all.len(), 1);
+        a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+        let left = a.files.getattr(f).await.expect("getattr").blocks;
+        assert!(left <= blocks + 2, "{left} blocks, {blocks} before");
     });
 }
 
 /// Uncontended locking causes no commits.
 #[test]
 fn a_briefly_held_lock_is_never_written() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, _| {
-            let f = new_file(a).await;
-            a.sync().await.expect("sync");
-            sleep(&env, 1000).await;
-            let before = a.counters().commits;
-            for _ in 0..100 {
-                try_lock(a, f, range(1, 5..=9, WRITE)).await.expect("is free");
-                a.file_locks.unlock_range(f, &range(1, 5..=9, WRITE)).await.expect("unlock_range");
-                sleep(&env, 20).await;
-            }
-            assert_eq!(a.counters().commits, before);
-        })
-        .await;
+    on_shared_volume(256 << 20, async |env, _, a, _| {
+        let f = new_file(a).await;
+        a.sync().await.expect("sync");
+        sleep(env, 1000).await;
+        let before = a.counters().commits;
+        for _ in 0..100 {
+            try_lock(a, f, range(1, 5..=9, WRITE)).await.expect("is free");
+            a.file_locks.unlock_range(f, &range(1, 5..=9, WRITE)).await.expect("unlock_range");
+            sleep(env, 20).await;
+        }
+        assert_eq!(a.counters().commits, before);
     });
 }
 
@@ -466,43 +421,34 @@ fn locks_are_freed_with_their_file() {
 /// and unlocking still works.
 #[test]
 fn a_full_volume_refuses_locks_that_need_space() {
-    let (env, time) = env(64 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let f = new_file(&a).await;
-            let mut named = Vec::new();
-            for i in 0..400 {
-                let name = format!("f{i}");
-                named.push(
-                    a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id,
-                );
+    on_mounted_volume(64 << 20, async |_, _, a| {
+        let f = new_file(a).await;
+        let mut named = Vec::new();
+        for i in 0..400 {
+            let name = format!("f{i}");
+            named.push(a.dirs.create(a.root(), name.as_bytes(), file()).await.expect("create").id);
+        }
+        // The last ones take one block each.
+        let files = named.iter().cycle().enumerate();
+        let mut len = 60_000;
+        for (i, file) in files {
+            let (name, value) = (format!("user.{i}"), pattern(len, 1));
+            match a.files.set_xattr(*file, name.as_bytes(), &value, XattrMode::Any).await {
+                Err(e) if e.kind == Kind::NoSpace && len < 2000 => break,
+                Err(e) if e.kind == Kind::NoSpace => len = 1500,
+                other => other.expect("sets"),
             }
-            // The last ones take one block each.
-            let files = named.iter().cycle().enumerate();
-            let mut len = 60_000;
-            for (i, file) in files {
-                let (name, value) = (format!("user.{i}"), pattern(len, 1));
-                match a.files.set_xattr(*file, name.as_bytes(), &value, XattrMode::Any).await {
-                    Err(e) if e.kind == Kind::NoSpace && len < 2000 => break,
-                    Err(e) if e.kind == Kind::NoSpace => len = 1500,
-                    other => other.expect("sets"),
-                }
+        }
+        let mut acquired = 0;
+        let refused = loop {
+            match try_lock(a, f, range(1, 2 * acquired..=2 * acquired, WRITE)).await {
+                Err(e) => break e.kind,
+                Ok(()) => acquired += 1,
             }
-            let mut acquired = 0;
-            let refused = loop {
-                match try_lock(&a, f, range(1, 2 * acquired..=2 * acquired, WRITE)).await {
-                    Err(e) => break e.kind,
-                    Ok(()) => acquired += 1,
-                }
-            };
-            assert_eq!(refused, Kind::NoLocks);
-            assert!((10..30).contains(&acquired), "{acquired}");
-            a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
-            assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
-        })
-        .await;
-        check_clean(&env).await;
+        };
+        assert_eq!(refused, Kind::NoLocks);
+        assert!((10..30).contains(&acquired), "{acquired}");
+        a.file_locks.unlock_on_close(f, ClosedOwner::Process(1)).await;
+        assert_eq!(a.file_locks.range_locks(f).await.expect("range_locks"), []);
     });
 }

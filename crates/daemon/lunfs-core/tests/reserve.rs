@@ -27,10 +27,8 @@ async fn make(host: &Volume, name: &str) -> FileId {
 #[test]
 fn reported_available_space_is_accurate_for_users_and_root() {
     for size in [24, 64, 256, 1024, 4096] {
-        let (env, time) = env(size * MIB);
-        block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        on_volume(size * MIB, async |env, _| {
+            let a = mount(env, "a").await;
             served(&[&a], async {
                 let (theirs, ours) = (make(&a, "theirs").await, make(&a, "ours").await);
                 a.sync().await.expect("sync");
@@ -60,10 +58,8 @@ fn reported_available_space_is_accurate_for_users_and_root() {
 /// A full volume could not be mounted by further hosts.
 #[test]
 fn hosts_can_join_a_volume_that_root_has_filled() {
-    let (env, time) = env(1024 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(1024 * MIB, async |env, _| {
+        let a = mount(env, "a").await;
         let mut serve_a = Box::pin(a.serve());
         let full = async {
             let id = make(&a, "full").await;
@@ -76,11 +72,11 @@ fn hosts_can_join_a_volume_that_root_has_filled() {
             a.sync().await.expect("sync");
         };
         while_serving(&mut serve_a, full).await;
-        let b = while_serving(&mut serve_a, mount(&env, "b")).await;
-        let c = while_serving(&mut serve_a, mount(&env, "c")).await;
+        let b = while_serving(&mut serve_a, mount(env, "b")).await;
+        let c = while_serving(&mut serve_a, mount(env, "c")).await;
         let emptied = async {
             let gone = c.dirs.unlink(c.root(), b"full");
-            within(&env, 60_000, gone).await.expect("a full volume can be emptied");
+            within(env, 60_000, gone).await.expect("a full volume can be emptied");
             let id =
                 b.dirs.create(b.root(), b"new", file()).await.expect("there is space again").id;
             b.data.write(id, 0, pattern(4096, 1)).await.expect("there is space again");

@@ -14,17 +14,12 @@ async fn commit(v: &Volume, disk: FileId, snapshot: &str) -> Result<(), Kind> {
 }
 
 fn on_a_disk(scenario: impl AsyncFnOnce(&Volume, &Volume, FileId)) {
-    let (env, time) = env(512 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let d = disk(a, "d", 2 * MIB).await;
-            put(a, d, 1000, &pattern(700_000, 1)).await;
-            scenario(a, b, d).await;
-            a.sync().await.expect("sync");
-            check_mounted(&env).await;
-        })
-        .await;
+    on_shared_volume(512 * MIB, async |env, _, a, b| {
+        let d = disk(a, "d", 2 * MIB).await;
+        put(a, d, 1000, &pattern(700_000, 1)).await;
+        scenario(a, b, d).await;
+        a.sync().await.expect("sync");
+        check_mounted(env).await;
     });
 }
 

@@ -20,27 +20,20 @@ async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
 #[test]
 fn many_files_are_deleted_with_few_flushes() {
     const COUNT: u64 = 300;
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let name = |i| format!("f{i}").into_bytes();
-            for i in 0..COUNT {
-                a.dirs.create(a.root(), &name(i), file()).await.expect("create");
-            }
-            a.data.fsync(a.root()).await.expect("fsync");
-            let (before, free) = (lun.stats().flushes, a.store.space().await.expect("space").free);
-            for i in 0..COUNT {
-                a.dirs.unlink(a.root(), &name(i)).await.expect("unlink");
-            }
-            sleep(&env, 10_000).await;
-            assert!(a.store.space().await.expect("space").free > free, "nothing was deleted");
-            let flushes = lun.stats().flushes - before;
-            assert!(flushes < COUNT / 5, "{flushes} flushes for {COUNT} files");
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(256 << 20, async |env, lun, a| {
+        let name = |i| format!("f{i}").into_bytes();
+        for i in 0..COUNT {
+            a.dirs.create(a.root(), &name(i), file()).await.expect("create");
+        }
+        a.data.fsync(a.root()).await.expect("fsync");
+        let (before, free) = (lun.stats().flushes, a.store.space().await.expect("space").free);
+        for i in 0..COUNT {
+            a.dirs.unlink(a.root(), &name(i)).await.expect("unlink");
+        }
+        sleep(env, 10_000).await;
+        assert!(a.store.space().await.expect("space").free > free, "nothing was deleted");
+        let flushes = lun.stats().flushes - before;
+        assert!(flushes < COUNT / 5, "{flushes} flushes for {COUNT} files");
     });
 }
 
@@ -48,22 +41,15 @@ fn many_files_are_deleted_with_few_flushes() {
 /// I/O.
 #[test]
 fn a_large_discard_costs_few_flushes() {
-    let (env, time, lun) = env_with_lun(1 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
-            let all = 512 << 20;
-            allocate(&a, id, 0, all).await;
-            a.data.fsync(id).await.expect("fsync");
-            let before = lun.stats().flushes;
-            a.data.fallocate(id, 0, all, Fallocate::PunchHole).await.expect("fallocate");
-            let flushes = lun.stats().flushes - before;
-            assert!(flushes < 5, "{flushes} flushes for {} MiB", all >> 20);
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(1 << 30, async |_, lun, a| {
+        let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
+        let all = 512 << 20;
+        allocate(a, id, 0, all).await;
+        a.data.fsync(id).await.expect("fsync");
+        let before = lun.stats().flushes;
+        a.data.fallocate(id, 0, all, Fallocate::PunchHole).await.expect("fallocate");
+        let flushes = lun.stats().flushes - before;
+        assert!(flushes < 5, "{flushes} flushes for {} MiB", all >> 20);
     });
 }
 
@@ -71,37 +57,28 @@ fn a_large_discard_costs_few_flushes() {
 /// its data.
 #[test]
 fn write_inside_never_extends_a_file() {
-    let (env, time, _) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
-            a.data.write(id, 0, pattern(100_000, 1)).await.expect("write");
-            a.data
-                .write_within_size(id, 90_000, pattern(10_000, 2).into(), Effect::Write)
-                .await
-                .expect("ends where the disk ends");
-            let refused = a
-                .data
-                .write_within_size(id, 90_001, pattern(10_000, 3).into(), Effect::Write)
-                .await;
-            assert_eq!(refused.expect_err("one byte too far").kind, Kind::TooLarge);
-            assert_eq!(a.files.getattr(id).await.expect("getattr").size, 100_000);
-            // An inline file.
-            let small = a.dirs.create(a.root(), b"small", file()).await.expect("create").id;
-            a.data.write(small, 0, pattern(100, 1)).await.expect("write");
-            a.data
-                .write_within_size(small, 50, pattern(50, 2).into(), Effect::Write)
-                .await
-                .expect("ends where the disk ends");
-            a.data
-                .write_within_size(small, 51, pattern(50, 3).into(), Effect::Write)
-                .await
-                .expect_err("one byte too far");
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(256 << 20, async |_, _, a| {
+        let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
+        a.data.write(id, 0, pattern(100_000, 1)).await.expect("write");
+        a.data
+            .write_within_size(id, 90_000, pattern(10_000, 2).into(), Effect::Write)
+            .await
+            .expect("ends where the disk ends");
+        let refused =
+            a.data.write_within_size(id, 90_001, pattern(10_000, 3).into(), Effect::Write).await;
+        assert_eq!(refused.expect_err("one byte too far").kind, Kind::TooLarge);
+        assert_eq!(a.files.getattr(id).await.expect("getattr").size, 100_000);
+        // An inline file.
+        let small = a.dirs.create(a.root(), b"small", file()).await.expect("create").id;
+        a.data.write(small, 0, pattern(100, 1)).await.expect("write");
+        a.data
+            .write_within_size(small, 50, pattern(50, 2).into(), Effect::Write)
+            .await
+            .expect("ends where the disk ends");
+        a.data
+            .write_within_size(small, 51, pattern(50, 3).into(), Effect::Write)
+            .await
+            .expect_err("one byte too far");
     });
 }
 
@@ -109,10 +86,8 @@ fn write_inside_never_extends_a_file() {
 /// initialised the rest of the volume and still failed.
 #[test]
 fn a_large_volume_grows_as_it_is_used() {
-    let (env, time, lun) = env_with_lun(40 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(40 << 30, async |env, lun| {
+        let a = mount(env, "a").await;
         let init_limit = || {
             let lock = lun.get(INIT_LIMIT_LOCK.offset(), SECTOR);
             Lock::decode(&lock, a.superblock().volume, INIT_LIMIT_LOCK).expect("a lock").payload
@@ -134,19 +109,14 @@ fn a_large_volume_grows_as_it_is_used() {
 /// allocation failed with ENOSPC on an empty volume.
 #[test]
 fn a_large_allocation_takes_all_the_space_of_another_host() {
-    let (env, time, _) = env_with_lun(1 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let most = 700 << 20;
-            let id = a.dirs.create(a.root(), b"a", file()).await.expect("create").id;
-            allocate(a, id, 0, most).await;
-            a.data.fsync(id).await.expect("fsync");
-            a.dirs.unlink(a.root(), b"a").await.expect("unlink");
-            let id = b.dirs.create(b.root(), b"b", file()).await.expect("create").id;
-            allocate(b, id, 0, most).await;
-        })
-        .await;
+    on_shared_volume(1 << 30, async |_, _, a, b| {
+        let most = 700 << 20;
+        let id = a.dirs.create(a.root(), b"a", file()).await.expect("create").id;
+        allocate(a, id, 0, most).await;
+        a.data.fsync(id).await.expect("fsync");
+        a.dirs.unlink(a.root(), b"a").await.expect("unlink");
+        let id = b.dirs.create(b.root(), b"b", file()).await.expect("create").id;
+        allocate(b, id, 0, most).await;
     });
 }
 
@@ -154,10 +124,8 @@ fn a_large_allocation_takes_all_the_space_of_another_host() {
 /// stopped, and the host was fenced.
 #[test]
 fn deleting_a_large_file_yields_to_other_tasks() {
-    let (env, time, _) = env_with_lun(20 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(20 << 30, async |env, _| {
+        let a = mount(env, "a").await;
         let polls = Cell::new(0);
         let mut scenario = Box::pin(then_unmount(&a, async {
             let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
@@ -168,7 +136,7 @@ fn deleting_a_large_file_yields_to_other_tasks() {
             let before = polls.get();
             a.dirs.unlink(a.root(), b"disk").await.expect("unlink");
             while a.store.space().await.expect("space").free < free + (all >> 12) {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
             }
             polls.get() - before
         }));
@@ -252,28 +220,21 @@ async fn seen_during<T>(
 /// Truncating or punching a 20 TiB disk blocked even `stat`, on all hosts, for half an hour.
 #[test]
 fn a_large_file_stays_accessible_during_truncation() {
-    let (env, time, _) = env_with_lun(20 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
-        then_unmount(&a, async {
-            let all = 8_u64 << 30;
-            let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
-            allocate(&a, id, 0, all).await;
-            a.data.fsync(id).await.expect("fsync");
-            let hole = a.data.fallocate(id, 4096, all, Fallocate::PunchHole);
-            let seen = seen_during(&env, &a, id, hole).await;
-            let some = all / BLOCK as u64 / 4..all / BLOCK as u64 * 3 / 4;
-            assert!(seen.iter().any(|attr| some.contains(&attr.blocks)));
-            assert!(seen.iter().all(|attr| attr.size == all));
-            allocate(&a, id, 0, all).await;
-            let cut = a.files.setattr(id, SetAttr { size: Some(5), ..SetAttr::default() });
-            let seen = seen_during(&env, &a, id, cut).await;
-            assert!(seen.iter().any(|attr| (all / 4..all * 3 / 4).contains(&attr.size)));
-            assert!(seen.is_sorted_by(|one, next| one.size >= next.size));
-            assert_eq!(a.files.getattr(id).await.expect("getattr").size, 5);
-        })
-        .await;
-        check_clean(&env).await;
+    on_mounted_volume(20 << 30, async |env, _, a| {
+        let all = 8_u64 << 30;
+        let id = a.dirs.create(a.root(), b"disk", file()).await.expect("create").id;
+        allocate(a, id, 0, all).await;
+        a.data.fsync(id).await.expect("fsync");
+        let hole = a.data.fallocate(id, 4096, all, Fallocate::PunchHole);
+        let seen = seen_during(env, a, id, hole).await;
+        let some = all / BLOCK as u64 / 4..all / BLOCK as u64 * 3 / 4;
+        assert!(seen.iter().any(|attr| some.contains(&attr.blocks)));
+        assert!(seen.iter().all(|attr| attr.size == all));
+        allocate(a, id, 0, all).await;
+        let cut = a.files.setattr(id, SetAttr { size: Some(5), ..SetAttr::default() });
+        let seen = seen_during(env, a, id, cut).await;
+        assert!(seen.iter().any(|attr| (all / 4..all * 3 / 4).contains(&attr.size)));
+        assert!(seen.is_sorted_by(|one, next| one.size >= next.size));
+        assert_eq!(a.files.getattr(id).await.expect("getattr").size, 5);
     });
 }

@@ -15,10 +15,9 @@ const BLOCKS: u64 = SIZE / BLOCK_SIZE;
 /// Runs `test` on two hosts, on volumes with and without subextents.
 fn on_both_formats(test: impl AsyncFn(&Env, &Rc<Volume>, &Rc<Volume>)) {
     for subextents in [true, false] {
-        let (env, time) = env(256 * MIB);
-        block_on(&time, async {
-            mkfs_as(&env, subextents).await;
-            on_two_hosts(&env, async |a, b| within(&env, 3_000_000, test(&env, a, b)).await).await;
+        on_lun(256 * MIB, async |env, _| {
+            mkfs_as(env, subextents).await;
+            on_two_hosts(env, async |a, b| within(env, 3_000_000, test(env, a, b)).await).await;
         });
     }
 }

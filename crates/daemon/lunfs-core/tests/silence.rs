@@ -153,21 +153,19 @@ fn a_directory_move_waits_for_the_dead_holder_of_the_rename_lock() {
 /// The verdict on the silent host is outdated by the time the other takeover ends.
 #[test]
 fn a_host_that_resumes_while_its_takeover_is_queued_is_not_fenced() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (mut silent, mut a) = (mount_host(&env, "silent").await, mount_host(&env, "a").await);
-        let (v, dead) = (&silent.volume, mount(&env, "dead").await);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (mut silent, mut a) = (mount_host(env, "silent").await, mount_host(env, "a").await);
+        let (v, dead) = (&silent.volume, mount(env, "dead").await);
         let created = while_serving(&mut silent.serve, v.dirs.create(v.root(), b"f", file())).await;
         let at = v.superblock().geometry().slot_offset(dead.slot());
         lun.once(Fault::Hold, move |request| request.op != Op::Read && request.at == at);
         env.fence.release_liveness_lock(dead.slot());
         let resume = async {
-            sleep(&env, 15_000).await;
+            sleep(env, 15_000).await;
             while_serving(&mut silent.serve, async {
-                sleep(&env, 10).await;
+                sleep(env, 10).await;
                 lun.release(&lun.held()[0]);
-                sleep(&env, 2000).await;
+                sleep(env, 2000).await;
             })
             .await;
         };

@@ -59,17 +59,15 @@ impl Site<'_> {
 }
 
 fn on_site(scenario: impl AsyncFnOnce(&Site<'_>)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let remote = &Remote::new(&env, contents());
-        on_two_hosts(&env, async |a, b| {
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let remote = &Remote::new(env, contents());
+        on_two_hosts(env, async |a, b| {
             let fillers =
                 join(a.disks.serve_sources(remote.clone()), b.disks.serve_sources(remote.clone()));
-            let site = Site { env: &env, lun: &lun, a, b, remote };
+            let site = Site { env: env, lun: lun, a, b, remote };
             while_serving(fillers, async {
                 scenario(&site).await;
-                sleep(&env, 1000).await;
+                sleep(env, 1000).await;
                 a.sync().await.and(b.sync().await).expect("sync");
             })
             .await;
@@ -340,10 +338,9 @@ fn a_disk_that_is_deleted_during_its_fill_is_freed() {
 
 #[test]
 fn a_volume_that_older_hosts_may_mount_gets_no_incomplete_layer() {
-    let (env, time) = env(256 * MIB);
-    block_on(&time, async {
-        mkfs_as(&env, false).await;
-        let (remote, v) = (Remote::new(&env, contents()), mount(&env, "a").await);
+    on_lun(256 * MIB, async |env, _| {
+        mkfs_as(env, false).await;
+        let (remote, v) = (Remote::new(env, contents()), mount(env, "a").await);
         let made = then_unmount(&v, remote.create(&v, SourceMode::Filling, Vec::new())).await;
         assert_eq!(made.map_err(|e| e.kind), Err(Kind::Unsupported));
     });
@@ -353,10 +350,8 @@ fn a_volume_that_older_hosts_may_mount_gets_no_incomplete_layer() {
 #[test]
 fn after_a_crash_at_any_write_the_disk_is_whole_and_a_released_source_is_not_needed() {
     for crash_at in 0.. {
-        let (env, time, lun) = env_with_lun(256 * MIB);
-        let has_crashed = block_on(&time, async {
-            mkfs(&env).await;
-            let (remote, a) = (Remote::new(&env, contents()), mount(&env, "a").await);
+        let has_crashed = on_volume(256 * MIB, async |env, lun| {
+            let (remote, a) = (Remote::new(env, contents()), mount(env, "a").await);
             remote.is_held.set(false);
             let writes = Rc::new(Cell::new(0));
             let work = async {
@@ -372,32 +367,32 @@ fn after_a_crash_at_any_write_the_disk_is_whole_and_a_released_source_is_not_nee
                 });
                 a.disks.archive(d, b"s", b"one", &*remote).await.expect("archive");
                 a.disks.start_fill(d, None).await.expect("a fill");
-                sleep(&env, 5000).await;
+                sleep(env, 5000).await;
             };
             let crash = async {
                 while writes.get() <= crash_at {
-                    sleep(&env, 1).await;
+                    sleep(env, 1).await;
                 }
             };
             let (mut work, mut fillers) = (Box::pin(work), a.disks.serve_sources(remote.clone()));
             let mut serve = Box::pin(a.serve());
             let ended = while_serving(
                 join(&mut serve, &mut fillers),
-                select(&mut work, Box::pin(within(&env, 60_000, crash))),
+                select(&mut work, Box::pin(within(env, 60_000, crash))),
             );
             let has_crashed = matches!(ended.await, Either::Right(_));
             lun.set_rule(|_| None);
             remote.is_down.set(remote.releases.get() > 0);
-            recover_and_check(&env, &[&a], async |v| {
+            recover_and_check(env, &[&a], async |v| {
                 let verify = async {
                     let d = v.dirs.lookup(v.root(), b"d").await.expect("the disk").id;
                     assert!(bytes(v, d).await == contents(), "{crash_at}");
                     v.disks.start_fill(d, None).await.expect("a fill");
-                    sleep(&env, 5000).await;
+                    sleep(env, 5000).await;
                     assert!(v.disks.sources_in_use().is_empty() && bytes(v, d).await == contents());
                 };
                 let fillers = v.disks.serve_sources(remote.clone());
-                while_serving(fillers, within(&env, 600_000, verify)).await;
+                while_serving(fillers, within(env, 600_000, verify)).await;
             })
             .await;
             has_crashed

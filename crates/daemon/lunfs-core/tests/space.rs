@@ -70,34 +70,29 @@ async fn set_attributes_until_full(host: &Volume, files: &[FileId], len: usize) 
 /// data.
 #[test]
 fn attributes_cannot_consume_the_write_back_reserve() {
-    let (env, time) = env(64 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let dir = a.dirs.create(a.root(), b"a", directory()).await.expect("create").id;
-            let (large, entries) = file_with_full_map(a, dir).await;
-            let mut named = Vec::new();
-            for i in 0..400 {
-                let name = format!("f{i}");
-                named.push(a.dirs.create(dir, name.as_bytes(), file()).await.expect("create").id);
-            }
-            let spare = a.dirs.create(dir, b"spare", file()).await.expect("create").id;
-            a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
-            let full = a.dirs.create(dir, b"full", file()).await.expect("create").id;
-            write_until_full(a, full, 0, 1 << 20).await;
-            a.sync().await.expect("sync");
-            set_attributes_until_full(a, &named, 60_000).await;
-            set_attributes_until_full(a, &named, 1_500).await;
-            let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
-            a.files.setattr(spare, nothing).await.expect("frees only data blocks");
-            a.sync().await.expect("sync");
-            a.data.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
-            set_attributes_until_full(a, &named, 1_600).await;
-            let read = b.data.read(large, entries * EXTENT, 4096);
-            assert!(within(&env, 60_000, read).await.expect("reads") == pattern(4096, 4));
-            a.dirs.unlink(dir, b"full").await.expect("a full volume can be emptied");
-        })
-        .await;
+    on_shared_volume(64 << 20, async |env, _, a, b| {
+        let dir = a.dirs.create(a.root(), b"a", directory()).await.expect("create").id;
+        let (large, entries) = file_with_full_map(a, dir).await;
+        let mut named = Vec::new();
+        for i in 0..400 {
+            let name = format!("f{i}");
+            named.push(a.dirs.create(dir, name.as_bytes(), file()).await.expect("create").id);
+        }
+        let spare = a.dirs.create(dir, b"spare", file()).await.expect("create").id;
+        a.data.write(spare, 0, pattern(1 << 20, 3)).await.expect("write");
+        let full = a.dirs.create(dir, b"full", file()).await.expect("create").id;
+        write_until_full(a, full, 0, 1 << 20).await;
+        a.sync().await.expect("sync");
+        set_attributes_until_full(a, &named, 60_000).await;
+        set_attributes_until_full(a, &named, 1_500).await;
+        let nothing = SetAttr { size: Some(0), ..SetAttr::default() };
+        a.files.setattr(spare, nothing).await.expect("frees only data blocks");
+        a.sync().await.expect("sync");
+        a.data.write(large, entries * EXTENT, pattern(4096, 4)).await.expect("has space");
+        set_attributes_until_full(a, &named, 1_600).await;
+        let read = b.data.read(large, entries * EXTENT, 4096);
+        assert!(within(env, 60_000, read).await.expect("reads") == pattern(4096, 4));
+        a.dirs.unlink(dir, b"full").await.expect("a full volume can be emptied");
     });
 }
 
@@ -106,14 +101,13 @@ fn attributes_cannot_consume_the_write_back_reserve() {
 /// deadlock.
 #[test]
 fn a_group_awaiting_release_still_serves_write_back() {
-    let (env, time) = env(264 << 20);
-    block_on(&time, async {
+    on_lun(264 << 20, async |env, _| {
         // Four groups, of which journals take three.
         let sizes =
             Sizes { group_blocks: Some(16 << 10), slot_count: Some(64), ..Sizes::default() };
-        mkfs_with(&env, sizes).await;
-        on_two_hosts(&env, async |a, b| {
-            let c = mount(&env, "c").await;
+        mkfs_with(env, sizes).await;
+        on_two_hosts(env, async |a, b| {
+            let c = mount(env, "c").await;
             then_unmount(&c, async {}).await;
             let root = a.root();
             let made = a.dirs.create(root, b"a", directory()).await.expect("create").id;
@@ -132,7 +126,7 @@ fn a_group_awaiting_release_still_serves_write_back() {
             a.sync().await.expect("sync");
             a.data.write(large, entries * EXTENT, pattern(4096, 2)).await.expect("has space");
             let made = b.dirs.create(others, b"x", file());
-            within(&env, 60_000, made).await.expect("gets space in the end");
+            within(env, 60_000, made).await.expect("gets space in the end");
             let data = a.data.read(large, entries * EXTENT, 4096).await.expect("read");
             assert_eq!(data, pattern(4096, 2));
         })
@@ -189,10 +183,8 @@ fn a_search_blocked_on_its_own_frees_asks_other_hosts() {
 /// extents.
 #[test]
 fn a_group_turned_journal_is_not_mistaken_for_a_deleted_file() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let (volume, geometry) = (a.superblock().volume, a.superblock().geometry());
             let (contents, reads) = (lun.path(), RefCell::new(BTreeMap::new()));
@@ -228,10 +220,8 @@ fn a_group_turned_journal_is_not_mistaken_for_a_deleted_file() {
 /// One unreadable header made `df` fail, although the allocator skipped that group.
 #[test]
 fn a_group_that_cannot_be_read_has_no_space() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
             a.sync().await.expect("sync");
@@ -249,11 +239,11 @@ fn a_group_that_cannot_be_read_has_no_space() {
                 (request.op == Op::Read && request.at == lost).then_some(Fault::Fail)
             });
             // Until the sweep has passed all groups.
-            sleep(&env, 32_000).await;
+            sleep(env, 32_000).await;
             let after = a.store.space().await.expect("all but one can be read");
             assert_eq!(before.free - after.free, u64::from(geometry.group_blocks) - 2);
             lun.clear_rules();
-            sleep(&env, 1000).await;
+            sleep(env, 1000).await;
             assert_eq!(a.store.space().await.expect("space"), before);
         })
         .await;
@@ -301,13 +291,11 @@ fn make_used(lun: &MemoryLun, v: &Volume, is_used: impl Fn(u32) -> bool) {
 /// from all hosts, scanning more of them each time.
 #[test]
 fn fragmented_groups_are_not_acquired_for_an_extent() {
-    let (env, time, lun) = env_with_lun(512 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(512 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
-            make_used(&lun, &a, |block| block % 32 == 0);
+            make_used(lun, &a, |block| block % 32 == 0);
             write_until_full(&a, id, 0, 256 << 10).await;
             let groups = a.superblock().geometry();
             let is_group = |at: BlockNo| {
@@ -323,13 +311,11 @@ fn fragmented_groups_are_not_acquired_for_an_extent() {
 /// A failed search read all group headers five times, and guests retry on ENOSPC.
 #[test]
 fn a_failed_search_reads_each_group_about_once() {
-    let (env, time, lun) = env_with_lun(100 << 30);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(100 << 30, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
-            make_used(&lun, &a, |_| true);
+            make_used(lun, &a, |_| true);
             let end = write_until_full(&a, id, 0, 256 << 10).await;
             let (geometry, reads) = (a.superblock().geometry(), Rc::new(Cell::new(0)));
             let count = reads.clone();

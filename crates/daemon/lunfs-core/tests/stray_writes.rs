@@ -18,12 +18,10 @@ fn changes_a_lock(request: &Request) -> bool {
 /// two holders.
 #[test]
 fn a_failed_write_of_a_held_lock_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let asks = async {
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             let scenario = async {
                 b.dirs.create(b.root(), b"f", file()).await.expect("create");
                 a.dirs.create(a.root(), b"g", file()).await.expect("has the lock of the root now");
@@ -34,7 +32,7 @@ fn a_failed_write_of_a_held_lock_self_fences() {
             select(Box::pin(b.serve()), Box::pin(scenario)).await;
         };
         let (stopped, _) =
-            join(a.serve(), select(Box::pin(asks), Box::pin(sleep(&env, 60_000)))).await;
+            join(a.serve(), select(Box::pin(asks), Box::pin(sleep(env, 60_000)))).await;
         assert!(fence_reason(stopped).contains("may still land"));
     });
 }
@@ -42,16 +40,14 @@ fn a_failed_write_of_a_held_lock_self_fences() {
 /// One unwritable block made every host that needed it self-fence in turn.
 #[test]
 fn a_failed_write_of_an_unheld_lock_is_only_an_error() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let home = then_unmount(&a, async {
             a.dirs.create(a.root(), b"home", directory()).await.expect("create").id
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         while_serving(a.serve(), async {
             a.dirs.create(a.root(), b"x", file()).await.expect("create");
             lun.set_rule(|request| changes_a_lock(request).then_some(Fault::Stray));
@@ -68,10 +64,8 @@ fn a_failed_write_of_an_unheld_lock_is_only_an_error() {
 /// fenced.
 #[test]
 fn a_failed_heartbeat_write_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         lun.set_rule(|request| (request.op == Op::CompareAndWrite).then_some(Fault::Stray));
         assert!(fence_reason(a.serve().await).contains("may still land"));
     });
@@ -82,10 +76,8 @@ fn a_failed_heartbeat_write_self_fences() {
 #[test]
 fn a_failed_ring_self_fences_only_if_its_unit_holds_a_heartbeat() {
     for (fault, stops) in [(Fault::Stray, false), (Fault::StrayUnit, true)] {
-        let World { env, time, lun } = world();
-        block_on(&time, async {
-            mkfs(&env).await;
-            let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
+        on_volume(DEFAULT_SIZE, async |env, lun| {
+            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
             while_serving(a.serve(), async {
                 a.dirs.create(a.root(), b"f", file()).await.expect("has the lock of the root");
                 lun.set_rule(move |request| {
@@ -95,7 +87,7 @@ fn a_failed_ring_self_fences_only_if_its_unit_holds_a_heartbeat() {
                 });
                 let rings = b.dirs.create(b.root(), b"g", file());
                 let waits = join(b.serve(), rings);
-                select(Box::pin(waits), Box::pin(sleep(&env, 3_000))).await;
+                select(Box::pin(waits), Box::pin(sleep(env, 3_000))).await;
             })
             .await;
             assert_eq!(b.stopped().is_some(), stops, "{:?}", b.stopped());
@@ -107,10 +99,8 @@ fn a_failed_ring_self_fences_only_if_its_unit_holds_a_heartbeat() {
 /// which considered itself fenced.
 #[test]
 fn a_heartbeat_that_fails_during_unmount_fails_the_unmount() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let slot = a.superblock().geometry().slot_offset(a.slot());
         let scenario = async {
             let begun = Rc::new(Cell::new(false));
@@ -121,7 +111,7 @@ fn a_heartbeat_that_fails_during_unmount_fails_the_unmount() {
                 is_first.then_some(Fault::StrayAfter(Duration::from_millis(500)))
             });
             while !begun.get() {
-                sleep(&env, 1).await;
+                sleep(env, 1).await;
             }
             let refused = a.unmount().await.expect_err("the slot is not free");
             assert!(refused.what.contains("may still land"), "{refused}");
@@ -133,10 +123,8 @@ fn a_heartbeat_that_fails_during_unmount_fails_the_unmount() {
 /// A second signal cancels the unmount, whose last write may already have freed the slot.
 #[test]
 fn a_cancelled_unmount_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let (slot, of) = (a.slot(), a.superblock().volume);
         let scenario = async {
             lun.set_rule(move |request| {
@@ -145,7 +133,7 @@ fn a_cancelled_unmount_self_fences() {
                         .is_ok_and(|heartbeat| heartbeat.state == HeartbeatState::Free);
                 is_free.then_some(Fault::Hang)
             });
-            let left = select(Box::pin(a.unmount()), Box::pin(sleep(&env, 1_000))).await;
+            let left = select(Box::pin(a.unmount()), Box::pin(sleep(env, 1_000))).await;
             assert!(matches!(left, Either::Right(_)), "it hangs");
         };
         let (stopped, ()) = join(a.serve(), scenario).await;
@@ -156,14 +144,12 @@ fn a_cancelled_unmount_self_fences() {
 /// The host kept sending heartbeats but could never release a lock.
 #[test]
 fn a_hung_checkpoint_self_fences() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let changed = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.fsync(id).await.expect("fsync");
-            sleep(&env, 10_000).await;
+            sleep(env, 10_000).await;
             let inode = id.addr.plus(1).offset();
             lun.set_rule(move |request| {
                 (request.op == Op::Write && request.at == inode).then_some(Fault::Hang)
@@ -184,10 +170,8 @@ fn a_hung_checkpoint_self_fences() {
 /// self-fenced without noting the loss, so the guest's flush succeeded on the next daemon.
 #[test]
 fn a_failed_record_flush_is_reported_as_lost_writes() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         let scenario = async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             lun.set_rule(|request| {

@@ -10,10 +10,9 @@ const BLOCKS: u64 = SIZE / BLOCK_SIZE;
 
 /// Runs `test` with a full disk that has the snapshot `s`, and its contents.
 fn above_snapshot(subextents: bool, test: impl AsyncFnOnce(&Volume, FileId, &mut Vec<u8>)) {
-    let (env, time) = env(96 * MIB);
-    block_on(&time, async {
-        mkfs_as(&env, subextents).await;
-        on_two_hosts(&env, async |a, b| {
+    on_lun(96 * MIB, async |env, _| {
+        mkfs_as(env, subextents).await;
+        on_two_hosts(env, async |a, b| {
             let (d, original) = (disk(a, "d", SIZE).await, pattern(SIZE as usize, 1));
             put(a, d, 0, &original).await;
             a.disks.snapshot(d, b"s").await.expect("snapshot");
@@ -79,24 +78,19 @@ fn small_sequential_writes_stay_contiguous() {
 
 #[test]
 fn deleting_the_snapshot_makes_the_disk_contiguous_again() {
-    let (env, time) = env(96 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |v, _| {
-            let (d, mut expected) = (disk(v, "d", SIZE).await, pattern(SIZE as usize, 1));
-            put(v, d, 0, &expected).await;
-            let before = pieces(v, d).await;
-            v.disks.snapshot(d, b"s").await.expect("snapshot");
-            for block in (0..BLOCKS).step_by(23) {
-                write_block(v, d, &mut expected, block).await;
-            }
-            v.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
-            sleep(&env, 20_000).await;
-            assert_eq!(pieces(v, d).await, before);
-            assert!(allocated(v, d).await <= BLOCKS + 1);
-            assert!(bytes(v, d).await == expected);
-        })
-        .await;
+    on_shared_volume(96 * MIB, async |env, _, v, _| {
+        let (d, mut expected) = (disk(v, "d", SIZE).await, pattern(SIZE as usize, 1));
+        put(v, d, 0, &expected).await;
+        let before = pieces(v, d).await;
+        v.disks.snapshot(d, b"s").await.expect("snapshot");
+        for block in (0..BLOCKS).step_by(23) {
+            write_block(v, d, &mut expected, block).await;
+        }
+        v.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");
+        sleep(env, 20_000).await;
+        assert_eq!(pieces(v, d).await, before);
+        assert!(allocated(v, d).await <= BLOCKS + 1);
+        assert!(bytes(v, d).await == expected);
     });
 }
 

@@ -20,13 +20,12 @@ async fn thick_disk(v: &Volume) -> FileId {
 /// Changes a thick disk, fills the volume, and then writes all of the disk.
 fn stays_writable(change: impl AsyncFn([&Volume; 2], FileId)) {
     for subextents in [true, false] {
-        let (env, time) = env(48 * MIB);
-        block_on(&time, async {
-            mkfs_as(&env, subextents).await;
-            on_two_hosts(&env, async |a, b| {
+        on_lun(48 * MIB, async |env, _| {
+            mkfs_as(env, subextents).await;
+            on_two_hosts(env, async |a, b| {
                 let d = thick_disk(a).await;
                 change([a, b], d).await;
-                sleep(&env, 20_000).await;
+                sleep(env, 20_000).await;
                 let (filler, mut end) = (disk(a, "filler", 1 << 30).await, 0);
                 while a.data.write(filler, end, vec![1; 4096]).await.is_ok() {
                     end += BLOCK_SIZE;
@@ -135,23 +134,18 @@ fn a_thick_disk_does_not_grow_beyond_the_free_space() {
 /// The host that had freed the space gave up two groups in each quarter of a second.
 #[test]
 fn a_thick_disk_takes_the_groups_that_another_host_has_freed_in_a_few_requests() {
-    let (env, time) = env(1024 * MIB);
-    block_on(&time, async {
-        mkfs(&env).await;
-        on_two_hosts(&env, async |a, b| {
-            let allocate = async |host: &Volume, name| {
-                let thick = disk(host, name, 0).await;
-                host.files.set_flag(thick, THICK_XATTR, true).await.expect("set_flag");
-                host.disks.resize_disk(thick, 800 * MIB).await.expect("resize_disk");
-            };
-            allocate(a, "old").await;
-            a.dirs.unlink(a.root(), b"old").await.expect("unlink");
-            sleep(&env, 5_000).await;
-            let before = a.counters().rings_served;
-            allocate(b, "new").await;
-            let requests = a.counters().rings_served - before;
-            assert!(requests <= 10, "{requests} for 200 groups");
-        })
-        .await;
+    on_shared_volume(1024 * MIB, async |env, _, a, b| {
+        let allocate = async |host: &Volume, name| {
+            let thick = disk(host, name, 0).await;
+            host.files.set_flag(thick, THICK_XATTR, true).await.expect("set_flag");
+            host.disks.resize_disk(thick, 800 * MIB).await.expect("resize_disk");
+        };
+        allocate(a, "old").await;
+        a.dirs.unlink(a.root(), b"old").await.expect("unlink");
+        sleep(env, 5_000).await;
+        let before = a.counters().rings_served;
+        allocate(b, "new").await;
+        let requests = a.counters().rings_served - before;
+        assert!(requests <= 10, "{requests} for 200 groups");
     });
 }

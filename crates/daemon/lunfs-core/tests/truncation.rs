@@ -15,10 +15,8 @@ fn die_at_each_record(
     verify: impl AsyncFn(&Volume, FileId),
 ) {
     for count in 0.. {
-        let World { env, time, lun } = world();
-        let is_done = block_on(&time, async {
-            mkfs(&env).await;
-            let a = mount(&env, "a").await;
+        let is_done = on_volume(DEFAULT_SIZE, async |env, lun| {
+            let a = mount(env, "a").await;
             let (id, is_done) = while_serving(a.serve(), async {
                 let id = prepare(&a).await;
                 a.data.fsync(id).await.expect("fsync");
@@ -27,20 +25,20 @@ fn die_at_each_record(
                     per_transaction: 1,
                     commit_each: true,
                 });
-                die_after(&lun, count);
-                let ended = select(Box::pin(work(&a, id)), Box::pin(sleep(&env, 3_000))).await;
+                die_after(lun, count);
+                let ended = select(Box::pin(work(&a, id)), Box::pin(sleep(env, 3_000))).await;
                 (id, matches!(ended, Either::Left(_)))
             })
             .await;
             lun.clear_rules();
             env.fence.release_liveness_lock(a.slot());
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             then_unmount(&b, async {
-                wait_for_takeovers(&env, &b, 1).await;
+                wait_for_takeovers(env, &b, 1).await;
                 verify(&b, id).await;
             })
             .await;
-            check_clean(&env).await;
+            check_clean(env).await;
             is_done
         });
         if is_done {

@@ -12,10 +12,9 @@ use lunfs_format::Sizes;
 
 /// Runs `scenario` on two hosts that both serve.
 fn with_two(scenario: impl AsyncFnOnce(&Rc<Volume>, &Rc<Volume>)) {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        on_two_hosts(&env, scenario).await;
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        on_two_hosts(env, scenario).await;
     });
 }
 
@@ -93,17 +92,15 @@ fn busy_hosts_take_turns_in_batches_and_an_idle_one_gives_way_at_once() {
 
 #[test]
 fn the_attributes_of_an_unlocked_file_cost_one_read_and_those_of_a_held_one_none() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let (_, id) = create_and_unmount(&env).await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let (_, id) = create_and_unmount(env).await;
         // A lock that was released for a reader is free. An unmount leaves stale ones.
-        on_two_hosts(&env, async |c, d| {
+        on_two_hosts(env, async |c, d| {
             c.data.write(id, 0, vec![1]).await.expect("write");
             d.files.getattr(id).await.expect("getattr");
         })
         .await;
-        let b = mount(&env, "c").await;
+        let b = mount(env, "c").await;
         let reads = async || {
             lun.start_log();
             b.files.getattr(id).await.expect("getattr");
@@ -123,10 +120,9 @@ fn the_attributes_of_an_unlocked_file_cost_one_read_and_those_of_a_held_one_none
 /// Acquiring a lock costs a flush, so listing 20,000 files would take minutes.
 #[test]
 fn only_repeated_reads_acquire_a_lock() {
-    let (env, time) = env(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        let a = mount(&env, "a").await;
+    on_lun(256 << 20, async |env, _| {
+        mkfs_with(env, Sizes::default()).await;
+        let a = mount(env, "a").await;
         let ids = then_unmount(&a, async {
             let mut ids = Vec::new();
             for i in 0..50 {
@@ -138,10 +134,10 @@ fn only_repeated_reads_acquire_a_lock() {
             ids
         })
         .await;
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let scenario = async {
             // Let it acquire its own orphan list first.
-            sleep(&env, 100).await;
+            sleep(env, 100).await;
             let before = b.counters().locks_acquired;
             for id in ids.iter().flat_map(|id| [id; 3]) {
                 b.files.getattr(*id).await.expect("getattr");
@@ -227,10 +223,9 @@ fn two_hosts_on_a_full_volume_both_make_progress() {
 /// its journal.
 #[test]
 fn a_host_releases_empty_groups_for_a_new_journal() {
-    let (env, time) = env(64 << 20);
-    block_on(&time, async {
-        crate::support::mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_lun(64 << 20, async |env, _| {
+        crate::support::mkfs(env).await;
+        let a = mount(env, "a").await;
         let mut serve_a = Box::pin(a.serve());
         let b = while_serving(&mut serve_a, async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
@@ -240,7 +235,7 @@ fn a_host_releases_empty_groups_for_a_new_journal() {
                 }
             }
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");
-            mount(&env, "b").await
+            mount(env, "b").await
         })
         .await;
         let scenario = async {
@@ -250,7 +245,7 @@ fn a_host_releases_empty_groups_for_a_new_journal() {
         };
         let (ends, ()) = join(join(serve_a, b.serve()), scenario).await;
         assert_eq!(ends, (StopReason::Unmounted, StopReason::Unmounted));
-        crate::support::check_clean(&env).await;
+        crate::support::check_clean(env).await;
     });
 }
 
@@ -299,13 +294,12 @@ fn a_journal_with_a_damaged_middle_record_is_not_replayed() {
 /// R8: the tear is inside an image with an intact header. Only this record was never acknowledged.
 #[test]
 fn a_torn_last_record_ends_the_journal() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs_with(&env, Sizes::default()).await;
-        let a = mount(&env, "a").await;
+    on_lun(256 << 20, async |env, lun| {
+        mkfs_with(env, Sizes::default()).await;
+        let a = mount(env, "a").await;
         let (root, dead) = (a.root(), a.slot());
         let b = while_serving(a.serve(), async {
-            let b = mount(&env, "b").await;
+            let b = mount(env, "b").await;
             for i in 0..12 {
                 let name = format!("f{i}");
                 let id = a.dirs.create(root, name.as_bytes(), file()).await.expect("create").id;
@@ -314,7 +308,7 @@ fn a_torn_last_record_ends_the_journal() {
             b
         })
         .await;
-        let heads = blocks_of_kind(&lun, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
+        let heads = blocks_of_kind(lun, 0, 256 << 20, lunfs_format::kind::JOURNAL_RECORD);
         let first_image = heads[heads.len() - 1] + 4096;
         lun.put(first_image + 2048, &[0x55; 512]);
         env.fence.release_liveness_lock(dead);
@@ -330,7 +324,7 @@ fn a_torn_last_record_ends_the_journal() {
             assert_eq!(b.counters().takeovers, 1);
         })
         .await;
-        crate::support::check_clean(&env).await;
+        crate::support::check_clean(env).await;
     });
 }
 

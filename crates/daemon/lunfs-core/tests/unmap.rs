@@ -14,11 +14,10 @@ const PAGE: u64 = 512 << 10;
 const SIZE: u64 = 8 * MIB;
 
 fn on_thin_lun(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>)) {
-    let (env, time, lun) = env_with_lun(size);
-    block_on(&time, async {
+    on_lun(size, async |env, lun| {
         lun.make_thin(PAGE);
-        mkfs(&env).await;
-        scenario(&env, &lun).await;
+        mkfs(env).await;
+        scenario(env, lun).await;
     });
 }
 

@@ -47,20 +47,19 @@ async fn read(v: &Volume, name: &str) -> Vec<u8> {
 
 #[test]
 fn locks_of_an_unrecoverable_host_fail_instead_of_hanging() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        let (b, ring) = die_without_headers(&env, &lun, 3).await;
+    on_lun(256 << 20, async |env, lun| {
+        let (b, ring) = die_without_headers(env, lun, 3).await;
         lun.put(ring.offset(), &DAMAGED);
         served(&[&b], async {
             let began = env.clock.now();
-            let refused = within(&env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
+            let refused = within(env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
             let refused = refused.expect_err("the contents are unknown");
             assert_eq!(refused.kind, Kind::Corrupt, "{refused}");
             assert!(refused.what.contains("run `lunfs check`"), "{refused}");
             let waited = env.clock.now().since(began).as_secs();
             assert!(waited >= 11, "given up after {waited} s");
             // Later operations fail without the full wait.
-            assert!(within(&env, 3000, b.dirs.lookup(b.root(), b"0")).await.is_err());
+            assert!(within(env, 3000, b.dirs.lookup(b.root(), b"0")).await.is_err());
         })
         .await;
     });
@@ -70,19 +69,18 @@ fn locks_of_an_unrecoverable_host_fail_instead_of_hanging() {
 /// directory no host could read, both before and after a recovery attempt.
 #[test]
 fn the_checker_reports_a_journal_that_recovery_refuses() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        let (_, ring) = sync_files_and_die(&env, &lun, 3).await;
-        check_mounted(&env).await;
+    on_lun(256 << 20, async |env, lun| {
+        let (_, ring) = sync_files_and_die(env, lun, 3).await;
+        check_mounted(env).await;
         lun.put(ring.offset(), &DAMAGED);
-        assert_refused(&env).await;
-        let b = mount(&env, "b").await;
+        assert_refused(env).await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
-            let refused = within(&env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
+            let refused = within(env, 60_000, b.dirs.lookup(b.root(), b"0")).await;
             assert_eq!(refused.expect_err("the contents are unknown").kind, Kind::Corrupt);
         })
         .await;
-        assert_refused(&env).await;
+        assert_refused(env).await;
     });
 }
 
@@ -96,24 +94,22 @@ async fn assert_refused(env: &Env) {
 
 #[test]
 fn a_signal_ends_the_wait_for_another_host() {
-    let (env, time, _) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, _| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             a.dirs.create(a.root(), b"f", file()).await.expect("create");
         })
         .await;
         // `a` now hangs while holding the root directory.
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         served(&[&b], async {
             let interrupt = Rc::new(Interrupt::default());
             let made = b.interruptible(&interrupt, b.dirs.create(b.root(), b"g", file()));
             let signal = async {
-                sleep(&env, 1000).await;
+                sleep(env, 1000).await;
                 interrupt.raise();
             };
-            let (made, ()) = within(&env, 1100, join(made, signal)).await;
+            let (made, ()) = within(env, 1100, join(made, signal)).await;
             assert_eq!(made.expect_err("interrupted").kind, Kind::Interrupted);
         })
         .await;
@@ -124,11 +120,10 @@ fn a_signal_ends_the_wait_for_another_host() {
 fn a_journal_is_replayed_by_its_records_when_both_headers_are_damaged() {
     // Before and after the ring has wrapped.
     for times in [3, 400] {
-        let (env, time, lun) = env_with_lun(256 << 20);
-        block_on(&time, async {
-            let (b, _) = die_without_headers(&env, &lun, times).await;
+        on_lun(256 << 20, async |env, lun| {
+            let (b, _) = die_without_headers(env, lun, times).await;
             then_unmount(&b, async {
-                within(&env, 60_000, wait_for_takeovers(&env, &b, 1)).await;
+                within(env, 60_000, wait_for_takeovers(env, &b, 1)).await;
                 for number in [0, times - 1] {
                     assert!(read(&b, &number.to_string()).await == pattern(5000, 3));
                 }
@@ -136,9 +131,9 @@ fn a_journal_is_replayed_by_its_records_when_both_headers_are_damaged() {
             .await;
             env.fence.release_liveness_lock(b.slot());
             // The slot's next host rewrites the headers.
-            let c = mount(&env, "c").await;
+            let c = mount(env, "c").await;
             then_unmount(&c, async { assert!(read(&c, "0").await == pattern(5000, 3)) }).await;
-            check_clean(&env).await;
+            check_clean(env).await;
         });
     }
 }
@@ -238,17 +233,15 @@ fn a_header_of_an_earlier_incarnation_is_damage() {
 /// its latest image.
 #[test]
 fn bad_blocks_that_replay_does_not_need_are_tolerated() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         served(&[&a], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.fsync(id).await.expect("fsync");
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
-        let unused = journal_headers(&lun, &a)[0].0.plus(900).offset();
+        let unused = journal_headers(lun, &a)[0].0.plus(900).offset();
         let (root, is_good) = (a.root().addr.plus(1).offset(), Cell::new(false));
         lun.set_rule(move |request| {
             let covers = |bad| request.at <= bad && bad < request.at + request.len as u64;
@@ -257,9 +250,9 @@ fn bad_blocks_that_replay_does_not_need_are_tolerated() {
             let is_bad = covers(unused) || (covers(root) && !is_good.get());
             (request.op == Op::Read && is_bad).then_some(Fault::Fail)
         });
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
-            within(&env, 60_000, wait_for_takeovers(&env, &b, 1)).await;
+            within(env, 60_000, wait_for_takeovers(env, &b, 1)).await;
             b.dirs.lookup(b.root(), b"f").await.expect("synced data survives");
         })
         .await;
@@ -270,17 +263,15 @@ fn bad_blocks_that_replay_does_not_need_are_tolerated() {
 /// replayed.
 #[test]
 fn an_outdated_header_hides_no_records() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let mut old = None;
         served(&[&a], async {
             for number in 0..400 {
                 let id = a.dirs.create(a.root(), format!("{number}").as_bytes(), file()).await;
                 a.data.fsync(id.expect("works").id).await.expect("fsync");
                 if number == 100 {
-                    let headers = journal_headers(&lun, &a);
+                    let headers = journal_headers(lun, &a);
                     let (at, _) =
                         headers.iter().max_by_key(|(_, of)| of.version.count).expect("max_by_key");
                     old = Some((*at, lun.get(at.offset(), BLOCK)));
@@ -290,17 +281,17 @@ fn an_outdated_header_hides_no_records() {
         .await;
         env.fence.release_liveness_lock(a.slot());
         let (old_at, bytes) = old.expect("it was read");
-        for (at, _) in journal_headers(&lun, &a) {
+        for (at, _) in journal_headers(lun, &a) {
             lun.put(at.offset(), if at == old_at { &bytes } else { &DAMAGED });
         }
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
-            within(&env, 60_000, b.dirs.lookup(b.root(), b"399"))
+            within(env, 60_000, b.dirs.lookup(b.root(), b"399"))
                 .await
                 .expect("synced data survives");
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -308,9 +299,8 @@ fn an_outdated_header_hides_no_records() {
 #[test]
 fn a_journal_without_headers_that_lacks_a_record_is_not_replayed() {
     for times in [6, 400] {
-        let (env, time, lun) = env_with_lun(256 << 20);
-        block_on(&time, async {
-            let (b, ring) = die_without_headers(&env, &lun, times).await;
+        on_lun(256 << 20, async |env, lun| {
+            let (b, ring) = die_without_headers(env, lun, times).await;
             let volume = b.superblock().volume;
             let blocks = (0..1024 - JOURNAL_RING).map(|offset| ring.plus(offset));
             let heads = blocks.filter_map(|at| {
@@ -319,7 +309,7 @@ fn a_journal_without_headers_that_lacks_a_record_is_not_replayed() {
             let mut heads: Vec<_> = heads.map(|(head, at)| (head.sequence, at)).collect();
             heads.sort();
             lun.put(heads[heads.len() - 3].1.offset(), &DAMAGED);
-            served(&[&b], sleep(&env, 10_000)).await;
+            served(&[&b], sleep(env, 10_000)).await;
             assert_eq!(b.counters().takeovers, 0);
             assert!(b.counters().claims_handed_back > 0);
         });

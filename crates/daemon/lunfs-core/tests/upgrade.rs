@@ -30,12 +30,10 @@ fn with_old_volume(scenario: impl AsyncFnOnce(&Old)) {
 }
 
 fn with_volume(state: Upgrade, scenario: impl AsyncFnOnce(&Old)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let sb = read_superblock(&env).await.expect("superblock").with_upgrade(state);
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let sb = read_superblock(env).await.expect("superblock").with_upgrade(state);
         SUPERBLOCK_COPIES.into_iter().for_each(|at| lun.put(at.offset(), &sb.encode(at)[..]));
-        scenario(&Old { env, lun, sb }).await;
+        scenario(&Old { env: env.clone(), lun: lun.clone(), sb }).await;
     });
 }
 

@@ -15,7 +15,7 @@ fn a_chain_with_an_invalid_layer_is_neither_read_nor_written() {
         (2, |layer| layer.owner = layer.owner.plus(2), "not the referenced layer"),
     ];
     for (depth, change, message) in cases {
-        on_volume(async |env, lun| {
+        on_volume_with_deadline(async |env, lun| {
             let (d, [lower, upper]) = layered(env, [2, 1]).await;
             mounted(env, async |v| {
                 damage(lun, v, [stored_top(lun, v, d), upper, lower][depth], change);
@@ -35,7 +35,7 @@ fn a_chain_with_an_invalid_layer_is_neither_read_nor_written() {
 
 #[test]
 fn a_cyclic_chain_is_followed_to_the_maximum_length() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [_, upper]) = layered(env, [2, 1]).await;
         mounted(env, async |v| {
             damage(lun, v, upper, |inode| inode.layer.below = Some(upper.into()));
@@ -50,7 +50,7 @@ fn a_cyclic_chain_is_followed_to_the_maximum_length() {
 
 #[test]
 fn a_corrupt_entry_fails_only_the_reads_that_need_it() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [lower]) = layered(env, [3]).await;
         mounted(env, async |v| {
             put(v, d, 0, &vec![2; EXTENT as usize]).await;
@@ -77,7 +77,7 @@ fn a_corrupt_entry_fails_only_the_reads_that_need_it() {
 #[test]
 fn a_layer_that_does_not_match_its_lock_is_read_again() {
     for is_held in [false, true] {
-        on_volume(async |env, lun| {
+        on_volume_with_deadline(async |env, lun| {
             let (d, [layer]) = layered(env, [1]).await;
             on_two_hosts(env, async |a, b| {
                 let (volume, at) = (a.superblock().volume, layer.addr.plus(1));
@@ -104,7 +104,7 @@ fn a_layer_that_does_not_match_its_lock_is_read_again() {
 
 #[test]
 fn a_layer_that_stays_torn_under_one_lock_image_is_corrupt() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             let (volume, at, began) = (v.superblock().volume, layer.addr, env.clock.now());
@@ -125,7 +125,7 @@ fn a_layer_that_stays_torn_under_one_lock_image_is_corrupt() {
 
 #[test]
 fn a_layer_torn_by_a_dead_host_is_recovered_by_its_reader() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         let c = mounted(env, async |v| clone(v, d, Some("1"), "c").await).await;
         let (a, b) = (mount(env, "a").await, mount(env, "b").await);
@@ -143,7 +143,7 @@ fn a_layer_torn_by_a_dead_host_is_recovered_by_its_reader() {
 
 #[test]
 fn the_metadata_of_a_chain_is_read_once() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, _) = layered(env, [200, 2, 1]).await;
         mounted(env, async |v| {
             let mut offsets = reads(lun, v, async {
@@ -163,7 +163,7 @@ fn the_metadata_of_a_chain_is_read_once() {
 
 #[test]
 fn seek_and_punch_find_all_visible_extents_of_a_chain() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         let (d, _) = layered(env, [200, 3]).await;
         mounted(env, async |v| {
             resize(v, d, 150 * EXTENT).await;
@@ -182,7 +182,7 @@ fn seek_and_punch_find_all_visible_extents_of_a_chain() {
 
 #[test]
 fn a_disk_reopened_at_once_stays_in_use_and_a_failed_close_is_retried() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, _) = layered(env, [1]).await;
         on_two_hosts(env, async |a, b| {
             a.files.open(d, Access::Write).await.expect("open");
@@ -206,7 +206,7 @@ fn a_disk_reopened_at_once_stays_in_use_and_a_failed_close_is_retried() {
 
 #[test]
 fn a_corrupt_leaf_does_not_fail_its_neighbours() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             let leaves = forge_map(lun, v, layer, &[0, 10, 20, 30].map(|key| vec![key]));
@@ -221,7 +221,7 @@ fn a_corrupt_leaf_does_not_fail_its_neighbours() {
 
 #[test]
 fn the_node_cache_of_a_chain_is_bounded() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             v.data.map_budget().set_limit(20_000);
@@ -239,7 +239,7 @@ fn the_node_cache_of_a_chain_is_bounded() {
 
 #[test]
 fn the_chains_of_many_snapshots_stay_cached() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, _) = layered(env, [0; 129]).await;
         mounted(env, async |v| {
             let read = async |n: u32| {
@@ -258,7 +258,7 @@ fn the_chains_of_many_snapshots_stay_cached() {
 /// When an address is reused, the new lock is written before the new inode.
 #[test]
 fn read_ahead_ignores_a_layer_whose_lock_was_reused() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [lower, _]) = layered(env, [2, 1]).await;
         mounted(env, async |v| {
             let (volume, at) = (v.superblock().volume, lower.addr);
@@ -273,7 +273,7 @@ fn read_ahead_ignores_a_layer_whose_lock_was_reused() {
 
 #[test]
 fn an_unreadable_top_fails_as_fast_as_an_unreadable_disk() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, []) = layered(env, []).await;
         mounted(env, async |v| {
             let mut attempts = Vec::new();
@@ -306,7 +306,7 @@ async fn contend(env: &Env, v: &Volume, d: FileId, succeeds: bool) {
 
 #[test]
 fn readers_and_writers_do_not_deadlock_wherever_the_top_lies() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let d = mounted(env, async |v| {
             v.dirs.create(v.root(), b"gap", file()).await.expect("create");
             let d = disk(v, "d", MIB).await;
@@ -333,7 +333,7 @@ fn readers_and_writers_do_not_deadlock_wherever_the_top_lies() {
 
 #[test]
 fn a_returning_user_detects_a_punched_hole() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         let (d, _) = layered(env, [1]).await;
         let first = mounted(env, async |v| {
             v.files.open(d, Access::Write).await.expect("open");
@@ -352,7 +352,7 @@ fn a_returning_user_detects_a_punched_hole() {
 
 #[test]
 fn a_failed_close_of_a_disk_that_is_then_deleted_does_not_delay_unmounting() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, []) = layered(env, []).await;
         let hosts = on_two_hosts(env, async |a, b| {
             a.files.open(d, Access::Write).await.expect("open");
@@ -374,7 +374,7 @@ fn a_failed_close_of_a_disk_that_is_then_deleted_does_not_delay_unmounting() {
 
 #[test]
 fn the_user_of_a_disk_is_committed_within_two_seconds() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         mounted(env, async |v| {
             let d = disk(v, "d", MIB).await;
             v.files.open(d, Access::Write).await.expect("open");

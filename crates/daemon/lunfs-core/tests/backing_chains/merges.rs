@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_cached_chain_survives_snapshots_and_merges() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, _) = layered(env, [2, 1]).await;
         mounted(env, async |v| {
             let c = clone(v, d, Some("2"), "c").await;
@@ -28,7 +28,7 @@ fn a_cached_chain_survives_snapshots_and_merges() {
 #[test]
 fn maps_of_several_nodes_read_the_same_throughout_a_merge() {
     for (below, above) in [(200, 130), (130, 200)] {
-        on_volume(async |env, _| {
+        on_volume_with_deadline(async |env, _| {
             let (d, _) = layered(env, [below, above]).await;
             on_two_hosts(env, async |a, b| {
                 let verify = async |v: &Volume| {
@@ -58,7 +58,7 @@ fn maps_of_several_nodes_read_the_same_throughout_a_merge() {
 
 #[test]
 fn adjacent_layers_are_merged_in_one_round_and_then_left_alone() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, layers) = layered(env, [7, 6, 5, 4, 3, 2, 1]).await;
         mounted(env, async |v| {
             let before = v.files.getattr(d).await.expect("getattr");
@@ -78,7 +78,7 @@ fn adjacent_layers_are_merged_in_one_round_and_then_left_alone() {
 
 #[test]
 fn a_chain_is_scanned_once_a_minute_while_its_disk_is_open() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             let scans = async |seconds: u64| {
@@ -98,7 +98,7 @@ fn a_chain_is_scanned_once_a_minute_while_its_disk_is_open() {
 
 #[test]
 fn a_merge_waits_until_a_deleted_clone_above_it_is_closed() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         let (d, _) = layered(env, [2, 1]).await;
         mounted(env, async |v| {
             let c = clone(v, d, Some("2"), "c").await;
@@ -116,7 +116,7 @@ fn a_merge_waits_until_a_deleted_clone_above_it_is_closed() {
 
 #[test]
 fn a_failed_merge_is_retried_after_a_minute() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, _) = layered(env, [200, 1]).await;
         mounted(env, async |v| {
             v.disks.delete_snapshot(d, b"1").await.expect("delete_snapshot");
@@ -139,7 +139,7 @@ fn a_failed_merge_is_retried_after_a_minute() {
 
 #[test]
 fn a_merge_step_stays_within_its_journal_reservation() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             // Each moved entry splits a full leaf.
@@ -161,7 +161,7 @@ fn a_merge_step_stays_within_its_journal_reservation() {
 fn a_hole_stays_if_the_merge_cannot_remove_the_entry_below_it() {
     // The block count of the lower layer decides the direction.
     for blocks in [0, 1000] {
-        on_volume(async |env, lun| {
+        on_volume_with_deadline(async |env, lun| {
             let (d, [layer]) = layered(env, [1]).await;
             mounted(env, async |v| {
                 let keys = [0, 200, 400, 600].map(|key| vec![key, key + 10]);
@@ -186,7 +186,7 @@ fn a_hole_stays_if_the_merge_cannot_remove_the_entry_below_it() {
 #[test]
 fn entries_stay_in_one_map_if_the_other_cannot_be_changed() {
     for is_source in [true, false] {
-        on_volume(async |env, lun| {
+        on_volume_with_deadline(async |env, lun| {
             let (d, [layer]) = layered(env, [1]).await;
             mounted(env, async |v| {
                 let keys = [0, 200, 400, 600].map(|key| Vec::from_iter(key..key + 70));
@@ -214,7 +214,7 @@ fn entries_stay_in_one_map_if_the_other_cannot_be_changed() {
 /// The cached chain of the snapshot includes its layer, so it must not be reused for the top.
 #[test]
 fn a_small_top_merges_down_and_leaves_no_backing_layer() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [3]).await;
         mounted(env, async |v| {
             v.disks.read_snapshot(d, b"1", 0, 1).await.expect("read_snapshot");
@@ -256,7 +256,7 @@ async fn begin_copying(env: &Env, v: &Volume, extents: u64) -> (FileId, Vec<File
 fn a_merge_takes_a_quarter_of_the_time_of_a_volume_in_use() {
     let mut took = Vec::new();
     for (is_open, is_busy) in [(false, false), (true, false), (false, true)] {
-        on_volume(async |env, _| {
+        on_volume_with_deadline(async |env, _| {
             mounted(env, async |v| {
                 let other = disk(v, "other", MIB).await;
                 put(v, other, 0, &[1; BLOCK]).await;
@@ -277,7 +277,7 @@ fn a_merge_takes_a_quarter_of_the_time_of_a_volume_in_use() {
 
 #[test]
 fn tasks_do_not_pile_up_during_a_long_merge() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         mounted(env, async |v| {
             begin_copying(env, v, 120).await;
             let slow = Fault::Slow(Duration::from_secs(1));
@@ -294,7 +294,7 @@ fn tasks_do_not_pile_up_during_a_long_merge() {
 /// The next holder of the disk reads the layers unlocked.
 #[test]
 fn merged_layers_are_checkpointed_before_their_disk_is_transferred() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (a, b) = (mount(env, "a").await, mount(env, "b").await);
         served(&[&a, &b], async {
             // These fill the batches of idle locks that are released along with a requested one.
@@ -316,7 +316,7 @@ fn merged_layers_are_checkpointed_before_their_disk_is_transferred() {
 /// A pending change would reach the frozen layer later, while other hosts may read it unlocked.
 #[test]
 fn the_lower_layer_has_grown_when_the_upper_one_exposes_it() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [lower]) = layered(env, [1]).await;
         mounted(env, async |v| {
             let (top, size) = (stored_top(lun, v, d), 2 * stored(lun, v, lower).size);
@@ -343,7 +343,7 @@ fn the_lower_layer_has_grown_when_the_upper_one_exposes_it() {
 
 #[test]
 fn a_scan_reads_the_layers_of_all_snapshots_at_once() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, layers) = layered(env, [0; 63]).await;
         mounted(env, async |v| {
             // Both triggers make the disk due.
@@ -364,7 +364,7 @@ fn a_scan_reads_the_layers_of_all_snapshots_at_once() {
 
 #[test]
 fn a_read_only_mount_does_not_merge() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         let (d, _) = layered(env, [1]).await;
         mounted(env, async |v| v.disks.delete_snapshot(d, b"1").await.expect("delete")).await;
         let identity = Identity { run: [1; 16], ..Identity::default() };
@@ -387,7 +387,7 @@ fn a_read_only_mount_does_not_merge() {
 /// Each step would take the disk's locks away from the guest.
 #[test]
 fn a_disk_in_use_is_merged_only_by_its_user() {
-    on_volume(async |env, _| {
+    on_volume_with_deadline(async |env, _| {
         let (d, _) = layered(env, [1]).await;
         on_two_hosts(env, async |a, b| {
             b.files.open(d, Access::Write).await.expect("open");
@@ -405,7 +405,7 @@ fn a_disk_in_use_is_merged_only_by_its_user() {
 
 #[test]
 fn a_scan_that_finds_nothing_to_merge_does_not_commit() {
-    on_volume(async |env, lun| {
+    on_volume_with_deadline(async |env, lun| {
         let (d, [layer]) = layered(env, [1]).await;
         mounted(env, async |v| {
             let other = v.dirs.create(v.root(), b"other", file()).await.expect("create").id;

@@ -16,11 +16,9 @@ use lunfs_format::{
 };
 use lunfs_testkit::Stage;
 
-fn on_volume(test: impl AsyncFnOnce(&Env, &Rc<MemoryLun>)) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        within(&env, 1_000_000, test(&env, &lun)).await;
+fn on_volume_with_deadline(test: impl AsyncFnOnce(&Env, &Rc<MemoryLun>)) {
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        within(env, 1_000_000, test(env, lun)).await;
     });
 }
 

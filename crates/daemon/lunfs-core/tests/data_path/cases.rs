@@ -175,7 +175,7 @@ fn recovered(image: Image, id: FileId) -> Vec<u8> {
 fn lose_power_after_each_record(cases: &[Case]) {
     for &(setup, step, ..) in cases {
         let images = Rc::new(RefCell::new(Vec::new()));
-        let (id, synced) = on_volume(32 * MIB, async |env, lun| {
+        let (id, synced) = on_used_volume(32 * MIB, async |env, lun| {
             mounted(env, async |v| {
                 let other = create(env, v, &[Write(0, B)]).await;
                 let id = create(env, v, setup).await;
@@ -318,7 +318,7 @@ fn a_write_forces_write_back_only_above_the_limit_of_pending_extents() {
 fn a_failed_write_or_flush_is_never_acknowledged() {
     for (setup, step) in [(TAIL, Append(E)), (TAIL, Write(0, 1)), (GAPS, Reserve(0, E))] {
         for op in [Op::Write, Op::Flush] {
-            let (image, id) = on_volume(32 * MIB, async |env, lun| {
+            let (image, id) = on_used_volume(32 * MIB, async |env, lun| {
                 let Host { volume: v, mut serve } = mount_host(env, "a").await;
                 let id =
                     while_serving(&mut serve, create(env, &v, &[setup, &[Fsync]].concat())).await;

@@ -57,7 +57,7 @@ fn empty_and_out_of_range_requests_change_nothing() {
 
 #[test]
 fn directories_fifos_and_frozen_layers_refuse_io() {
-    on_volume(32 * MIB, async |env, lun| {
+    on_used_volume(32 * MIB, async |env, lun| {
         let d = mounted(env, async |v| create(env, v, &[Snapshot, Write(0, B)]).await).await;
         mounted(env, async |v| {
             let layer = data_inode(lun, v, d);
@@ -85,7 +85,7 @@ fn directories_fifos_and_frozen_layers_refuse_io() {
 
 #[test]
 fn a_read_only_mount_refuses_all_writes() {
-    on_volume(32 * MIB, async |env, _| {
+    on_used_volume(32 * MIB, async |env, _| {
         let id = mounted(env, async |v| create(env, v, &[Write(0, B)]).await).await;
         let identity = lunfs_core::Identity::default();
         let options = lunfs_core::MountOptions {

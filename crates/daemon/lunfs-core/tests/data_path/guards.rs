@@ -91,7 +91,7 @@ fn concurrent_fsyncs_share_a_data_flush() {
 
 #[test]
 fn direct_io_needs_a_lease_and_a_failed_write_self_fences() {
-    on_volume(32 * MIB, async |env, _| {
+    on_used_volume(32 * MIB, async |env, _| {
         let Host { volume: v, mut serve } = mount_host(env, "a").await;
         let id = while_serving(&mut serve, create(env, &v, &[Write(0, B), Fsync])).await;
         let read = v.data.map_direct_read(id, 0, B).await.expect("map").expect("direct");
@@ -111,7 +111,7 @@ fn direct_io_needs_a_lease_and_a_failed_write_self_fences() {
 /// Reads and seeks in a disk with cold caches. Holds each read of the LUN in turn and calls
 /// `meanwhile` with the host, a file whose lock it holds, and the rest of the query.
 fn hold_each_read(meanwhile: impl AsyncFn(&Env, Host, FileId, lunfs_core::Boxed<'_, Result<()>>)) {
-    let (id, image) = on_volume(32 * MIB, async |env, lun| {
+    let (id, image) = on_used_volume(32 * MIB, async |env, lun| {
         (mounted(env, async |v| create(env, v, &[Write(0, B), Snapshot]).await).await, lun.image())
     });
     for query in 0..3 {
@@ -165,7 +165,7 @@ fn unmount_waits_for_a_read_or_seek_in_flight() {
 /// Holes are served from memory, so no read of the LUN checks the lease on their behalf.
 #[test]
 fn a_hole_is_not_reported_after_a_self_fence() {
-    on_volume(32 * MIB, async |env, lun| {
+    on_used_volume(32 * MIB, async |env, lun| {
         let Host { volume: v, mut serve } = mount_host(env, "a").await;
         let setup = [Snapshot, Write(0, B), Resize(E), Fsync];
         let ids =
@@ -189,7 +189,7 @@ fn a_hole_is_not_reported_after_a_self_fence() {
 
 #[test]
 fn a_page_is_read_under_the_lock_and_is_stale_after_a_remote_write() {
-    on_volume(32 * MIB, async |env, _| {
+    on_used_volume(32 * MIB, async |env, _| {
         on_two_hosts(env, async |a, b| {
             let id = create(env, b, &[Write(0, B)]).await;
             a.files.open(id, Access::Read).await.expect("open");
@@ -222,7 +222,7 @@ fn a_page_is_read_under_the_lock_and_is_stale_after_a_remote_write() {
 
 #[test]
 fn a_write_under_shared_guards_supersedes_the_previous_user_of_a_disk() {
-    on_volume(32 * MIB, async |env, _| {
+    on_used_volume(32 * MIB, async |env, _| {
         let (id, last) = mounted(env, async |v| {
             let id = create(env, v, &[Snapshot]).await;
             v.files.open(id, Access::Write).await.expect("open");

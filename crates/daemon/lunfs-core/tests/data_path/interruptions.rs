@@ -7,7 +7,7 @@ use super::*;
 /// The page is still current when its write-back begins to wait for the guard.
 #[test]
 fn a_page_that_goes_stale_while_it_waits_for_the_guard_is_not_written() {
-    on_volume(32 * MIB, async |env, lun| {
+    on_used_volume(32 * MIB, async |env, lun| {
         on_two_hosts(env, async |a, b| {
             let id = create(env, a, &[Write(0, 2 * B), Fsync]).await;
             a.files.open(id, Access::Write).await.expect("open");
@@ -113,7 +113,7 @@ fn undoing_an_allocation_frees_the_extents_of_its_last_attempt() {
 /// Unmount would not wait for that write-back.
 #[test]
 fn a_seek_during_unmount_starts_no_write_back() {
-    on_volume(32 * MIB, async |env, lun| {
+    on_used_volume(32 * MIB, async |env, lun| {
         let Host { volume: v, mut serve } = mount_host(env, "a").await;
         let id = while_serving(&mut serve, create(env, &v, &[Write(0, B)])).await;
         let other = while_serving(&mut serve, create(env, &v, &[Write(0, B)])).await;

@@ -100,7 +100,7 @@ fn write_back_splits_extents_into_transactions_at_the_limit() {
 
 #[test]
 fn an_unreadable_map_node_fails_a_punch_without_damaging_the_map() {
-    let (id, image) = on_volume(128 * MIB, async |env, lun| {
+    let (id, image) = on_used_volume(128 * MIB, async |env, lun| {
         (mounted(env, async |v| create(env, v, &[Allocate(0, 200 * E)]).await).await, lun.image())
     });
     let fails = |nth: &u32| {
@@ -163,7 +163,7 @@ type Layout = ((u64, u64), Vec<(u64, u64)>, Vec<u8>);
 fn each_unreadable_map_node_fails_an_operation_and_a_retry_completes_it() {
     let size = 40 * E + B + 9;
     let setup = [Snapshot, Write(40 * E, size + 9), Resize(size), Reserve(0, 200 * E)];
-    let (id, image) = on_volume(128 * MIB, async |env, lun| {
+    let (id, image) = on_used_volume(128 * MIB, async |env, lun| {
         (mounted(env, async |v| create(env, v, &setup).await).await, lun.image())
     });
     let resizes = [Resize(0), Resize(40 * E + 9), ResizeDisk(size), Resize(size + 99)];

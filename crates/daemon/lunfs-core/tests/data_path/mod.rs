@@ -100,7 +100,7 @@ impl FileOp {
 }
 
 /// Runs `scenario` on a new volume of `size` bytes.
-fn on_volume<T>(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>) -> T) -> T {
+fn on_used_volume<T>(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>) -> T) -> T {
     on_image(Image::used(size), async |env, lun| {
         mkfs(env).await;
         scenario(env, lun).await
@@ -124,7 +124,7 @@ async fn mounted<T>(env: &Env, work: impl AsyncFnOnce(&Volume) -> T) -> T {
 
 /// Runs `scenario` on one host, then checks the volume.
 fn on_host(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>, &Volume)) {
-    on_volume(size, async |env, lun| {
+    on_used_volume(size, async |env, lun| {
         mounted(env, async |v| scenario(env, lun, v).await).await;
         check_clean(env).await;
     });

@@ -31,7 +31,7 @@ async fn write_during_flush(env: &Env, lun: &MemoryLun, v: &Volume, id: FileId, 
 
 #[test]
 fn writes_continue_during_the_flush_of_an_fsync_and_wait_for_the_next() {
-    let (id, images) = on_volume(32 * MIB, async |env, lun| {
+    let (id, images) = on_used_volume(32 * MIB, async |env, lun| {
         mounted(env, async |v| {
             let setup = [Resize(4 * E), Write(3 * E, 4 * E), Fsync, Write(0, B)];
             let id = create(env, v, &setup).await;
@@ -55,7 +55,7 @@ fn writes_continue_during_the_flush_of_an_fsync_and_wait_for_the_next() {
 #[test]
 fn an_fsync_covers_the_newest_blocks_of_an_extent_that_another_one_is_logging() {
     for polls in 0..12 {
-        let (id, image) = on_volume(32 * MIB, async |env, lun| {
+        let (id, image) = on_used_volume(32 * MIB, async |env, lun| {
             mounted(env, async |v| {
                 let setup = [Resize(4 * E), Write(3 * E, 4 * E), Fsync, Write(0, B)];
                 let id = create(env, v, &setup).await;
@@ -88,7 +88,7 @@ async fn yield_once() {
 
 #[test]
 fn an_fsync_of_a_growing_file_covers_the_size_of_earlier_writes() {
-    let (id, image) = on_volume(32 * MIB, async |env, lun| {
+    let (id, image) = on_used_volume(32 * MIB, async |env, lun| {
         mounted(env, async |v| {
             let setup = [Resize(2 * E), Write(E, E + B), Fsync, Write(2 * E, 2 * E + B)];
             let id = create(env, v, &setup).await;
@@ -138,7 +138,7 @@ async fn write_and_crash(
 #[test]
 fn a_power_loss_amid_writes_and_fsyncs_loses_no_synced_block_and_exposes_no_stale_one() {
     for seed in 0..6 {
-        let (id, crashes) = on_volume(32 * MIB, async |env, lun| {
+        let (id, crashes) = on_used_volume(32 * MIB, async |env, lun| {
             mounted(env, async |v| {
                 let setup = [Snapshot, Resize(6 * E)];
                 let id = create(env, v, &setup[seed % 2..]).await;

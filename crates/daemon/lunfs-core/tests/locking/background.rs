@@ -96,21 +96,20 @@ fn a_failed_query_stays_pending_and_is_retried_after_a_pause() {
 
 #[test]
 fn the_monitor_reads_its_neighbours_often_and_distant_slots_rarely() {
-    let (env, time, lun) = env_with_lun(64 << 20);
-    block_on(&time, async {
+    on_lun(64 << 20, async |env, lun| {
         let (group_blocks, slot_count) = (Some(1024), Some(128));
-        mkfs_with(&env, lunfs_format::Sizes { group_blocks, slot_count, ..Default::default() })
+        mkfs_with(env, lunfs_format::Sizes { group_blocks, slot_count, ..Default::default() })
             .await;
-        let a = mount(&env, "a").await;
+        let a = mount(env, "a").await;
         let geometry = a.superblock().geometry();
         let reads = [1, 3, 63, 64].map(|slot| {
             let offset = geometry.slot_offset(lunfs_format::SlotNo(slot));
-            intercept(&lun, None, move |request| request.covers(offset))
+            intercept(lun, None, move |request| request.covers(offset))
         });
         let counts = || reads.each_ref().map(|reads| reads.borrow().len());
         let until_round = async |round| {
             while counts()[0] < round {
-                sleep(&env, 250).await;
+                sleep(env, 250).await;
             }
         };
         let rounds = async {
@@ -122,7 +121,7 @@ fn the_monitor_reads_its_neighbours_often_and_distant_slots_rarely() {
             until_round(304).await;
             assert_eq!(counts()[3], 1);
         };
-        served(&[&a], within(&env, 350_000, rounds)).await;
+        served(&[&a], within(env, 350_000, rounds)).await;
     });
 }
 

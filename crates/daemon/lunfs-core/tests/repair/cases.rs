@@ -153,11 +153,9 @@ fn a_disk_that_has_lost_the_record_of_its_source_can_be_given_it_again() {
 }
 
 fn lose_inode_of_archived_disk(is_own: bool) {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let remote = Remote::new(&env, pattern(3 << 20, 1));
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let remote = Remote::new(env, pattern(3 << 20, 1));
+        let a = mount(env, "a").await;
         let d = then_unmount(&a, remote.create(&a, SourceMode::Archived, Vec::new())).await;
         let d = d.expect("a disk");
         env.fence.release_liveness_lock(a.slot());
@@ -167,9 +165,9 @@ fn lose_inode_of_archived_disk(is_own: bool) {
         let top = inode(d.addr).expect("disk").top.expect("top");
         let base = inode(top.addr).expect("top").layer.below.expect("base");
         lun.put(if is_own { d.addr } else { base.addr }.plus(1).offset(), &[0; BLOCK]);
-        lun.put(journal_headers(&lun, &a)[1].0.plus(1).offset(), &vec![0; 64 * BLOCK]);
-        assert_ne!(repaired(&env).await, []);
-        let b = mount(&env, "b").await;
+        lun.put(journal_headers(lun, &a)[1].0.plus(1).offset(), &vec![0; 64 * BLOCK]);
+        assert_ne!(repaired(env).await, []);
+        let b = mount(env, "b").await;
         let read = while_serving(b.disks.serve_sources(remote.clone()), async {
             if is_own {
                 b.disks.start_fill(d, Some((b"one", &*remote))).await.expect("a fill");

@@ -24,31 +24,28 @@ fn nothing_is_lost_with_the_first_4_mib_or_the_slots_too() {
 
 #[test]
 fn each_geometry_is_inferred_despite_an_earlier_volume() {
-    let (env, time, lun) = env_with_lun(400 << 20);
-    block_on(&time, async {
+    on_lun(400 << 20, async |env, lun| {
         for sizes in [[1024, 1024, 512], [16384, 64, 512], [2048, 256, 4096]] {
             let [group_blocks, slot_count, logical_block] = sizes.map(Some);
-            mkfs_with(&env, Sizes { group_blocks, slot_count, logical_block }).await;
-            let before = read_superblock(&env).await.expect("new");
+            mkfs_with(env, Sizes { group_blocks, slot_count, logical_block }).await;
+            let before = read_superblock(env).await.expect("new");
             lun.put(0, &vec![0; 4 << 20]);
-            assert_eq!(repaired(&env).await[0], Repair::Head);
-            let after = read_superblock(&env).await.expect("repaired");
+            assert_eq!(repaired(env).await[0], Repair::Head);
+            let after = read_superblock(env).await.expect("repaired");
             assert_eq!((after.identity, after.geometry()), (before.identity, before.geometry()));
-            check_clean(&env).await;
+            check_clean(env).await;
         }
     });
 }
 
 #[test]
 fn a_host_that_runs_on_without_superblocks_prevents_the_repair() {
-    let World { env, time, lun } = world();
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(DEFAULT_SIZE, async |env, lun| {
+        let a = mount(env, "a").await;
         env.fence.release_liveness_lock(a.slot());
         lun.put(0, &vec![0; 257 * BLOCK]);
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
-        let repair = lunfs_check::repair(&env, &elsewhere, Default::default());
+        let repair = lunfs_check::repair(env, &elsewhere, Default::default());
         assert_eq!(while_serving(a.serve(), repair).await.expect_err("is live").kind, Kind::Busy);
     });
 }

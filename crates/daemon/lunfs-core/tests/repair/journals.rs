@@ -94,11 +94,10 @@ fn one_bad_journal_block_loses_at_most_its_own_record() {
 
 #[test]
 fn a_journal_that_can_be_replayed_is_not_given_up() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        sync_files_and_die(&env, &lun).await;
+    on_lun(256 << 20, async |env, lun| {
+        sync_files_and_die(env, lun).await;
         let before = lun.copy();
-        assert_eq!(give_up(&env).await, []);
+        assert_eq!(give_up(env).await, []);
         assert!(lun.get(0, 256 << 20) == before.get(0, 256 << 20), "nothing was written");
     });
 }

@@ -31,43 +31,39 @@ async fn read_back(v: &Volume) -> Vec<u8> {
 /// The journal supplies the incarnation.
 #[test]
 fn a_dead_hosts_damaged_heartbeat_is_rebuilt_and_its_journal_replayed() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let wanted = while_serving(a.serve(), write_some(&a)).await;
         env.fence.release_liveness_lock(a.slot());
         let at = a.superblock().geometry().slot_offset(a.slot());
         lun.put(at, &[7; 512]);
-        let done = repaired(&env).await;
+        let done = repaired(env).await;
         let [Repair::Heartbeat { slot, has_died: true, .. }] = done[..] else { panic!("{done:?}") };
         assert_eq!(slot, a.slot());
-        assert_replayed(&env, &wanted).await;
+        assert_replayed(env, &wanted).await;
     });
 }
 
 /// Covers a cleanly freed slot and a slot that was never used.
 #[test]
 fn damaged_slots_doorbells_and_superblocks_are_rebuilt() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let wanted = then_unmount(&a, async { write_some(&a).await }).await;
         env.fence.release_liveness_lock(a.slot());
-        let geometry = superblock(&env).await.geometry();
+        let geometry = superblock(env).await.geometry();
         lun.put(geometry.slot_offset(a.slot()), &[7; 512]);
         lun.put(geometry.slot_offset(SlotNo(9)), &[7; 512]);
         lun.put(geometry.doorbell_offset(SlotNo(4), DOORBELLS - 1), &[7; 512]);
         lun.put(SUPERBLOCK_COPIES[0].offset(), &[7; 4096]);
-        assert_eq!(repaired(&env).await.len(), 4);
-        assert_eq!(repaired(&env).await, []);
-        let b = mount(&env, "b").await;
+        assert_eq!(repaired(env).await.len(), 4);
+        assert_eq!(repaired(env).await, []);
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
             assert!(read_back(&b).await == wanted, "file contents changed");
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -88,30 +84,28 @@ async fn edit_bitmap(env: &Env, lun: &MemoryLun, index: u64, edit: impl Fn(&mut 
 /// Used blocks marked free would be allocated twice; free blocks marked used would leak.
 #[test]
 fn a_wrong_bitmap_is_rebuilt() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             write_some(&a).await;
         })
         .await;
         env.fence.release_liveness_lock(a.slot());
         // Mark the root inode free, and the end of an empty group used.
-        edit_bitmap(&env, &lun, 0, |header| header.bitmap.set_run(2, 2, false)).await;
-        edit_bitmap(&env, &lun, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
+        edit_bitmap(env, lun, 0, |header| header.bitmap.set_run(2, 2, false)).await;
+        edit_bitmap(env, lun, 40, |header| header.bitmap.set_run(1000, 24, true)).await;
         let options = lunfs_check::Options { offline: true, progress: None };
         let report = lunfs_check::check(&*env.lun, &options).await.expect("check");
         assert_eq!(report.errors().count(), 2, "{:#?}", report.findings);
-        assert_eq!(repaired(&env).await.len(), 2);
-        check_clean(&env).await;
-        let b = mount(&env, "b").await;
+        assert_eq!(repaired(env).await.len(), 2);
+        check_clean(env).await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
             assert_eq!(read_back(&b).await.len(), 300_000);
             write_some_more(&b).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -133,13 +127,11 @@ async fn write_some_more(v: &Volume) {
 
 #[test]
 fn a_mounted_volume_is_not_repaired() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let at = a.superblock().geometry().slot_offset(SlotNo(9));
         lun.put(at, &[7; 512]);
-        let refused = lunfs_check::repair(&env, &Identity::default(), Default::default())
+        let refused = lunfs_check::repair(env, &Identity::default(), Default::default())
             .await
             .expect_err("a is there");
         assert_eq!(refused.kind, Kind::Busy);
@@ -147,7 +139,7 @@ fn a_mounted_volume_is_not_repaired() {
         let elsewhere = Identity { boot: [9; 16], ..Identity::default() };
         env.fence.release_liveness_lock(a.slot());
         let refused =
-            while_serving(a.serve(), lunfs_check::repair(&env, &elsewhere, Default::default()))
+            while_serving(a.serve(), lunfs_check::repair(env, &elsewhere, Default::default()))
                 .await;
         let refused = refused.expect_err("alive on another machine");
         assert!(refused.what.contains("unmount it"), "{refused}");
@@ -164,21 +156,19 @@ fn group_of(v: &Volume, block: BlockNo) -> BlockNo {
 /// Only its records name the incarnation.
 #[test]
 fn a_journal_is_replayed_without_its_slot_lock_and_headers() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let wanted = while_serving(a.serve(), write_some(&a)).await;
         env.fence.release_liveness_lock(a.slot());
-        let headers = crate::support::journal_headers(&lun, &a);
+        let headers = crate::support::journal_headers(lun, &a);
         for (at, _) in &headers {
             lun.put(at.offset(), &[7; 4096]);
         }
         let at = a.superblock().geometry().slot_offset(a.slot());
         lun.put(at, &[7; 512]);
         lun.put(group_of(&a, headers[0].0).offset(), &[7; 512]);
-        assert_eq!(repaired(&env).await.len(), 3);
-        assert_replayed(&env, &wanted).await;
+        assert_eq!(repaired(env).await.len(), 3);
+        assert_replayed(env, &wanted).await;
     });
 }
 
@@ -186,21 +176,19 @@ fn a_journal_is_replayed_without_its_slot_lock_and_headers() {
 /// had no journal, and synced changes were lost.
 #[test]
 fn a_dead_hosts_journal_is_found_without_its_lock() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let wanted = while_serving(a.serve(), write_some(&a)).await;
         env.fence.release_liveness_lock(a.slot());
-        let header = crate::support::journal_headers(&lun, &a)[0].0;
+        let header = crate::support::journal_headers(lun, &a)[0].0;
         lun.put(group_of(&a, header).offset(), &[7; 512]);
         lun.put(a.superblock().geometry().slot_offset(a.slot()), &[7; 512]);
-        let done = repaired(&env).await;
+        let done = repaired(env).await;
         let [Repair::Journal { .. }, Repair::Heartbeat { has_died: true, .. }] = done[..] else {
             panic!("{done:?}")
         };
-        assert_eq!(repaired(&env).await, []);
-        assert_replayed(&env, &wanted).await;
+        assert_eq!(repaired(env).await, []);
+        assert_replayed(env, &wanted).await;
     });
 }
 
@@ -219,10 +207,8 @@ fn a_file_missing_from_a_consistent_old_directory_is_not_freed() {
 
 /// Reverts the blocks that `lost` selects, so that the root directory loses a name.
 fn lose_a_name(lost: impl Fn(BlockNo, BlockNo) -> Vec<BlockNo>) {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         then_unmount(&a, async {
             for number in 0..300 {
                 a.dirs
@@ -234,16 +220,16 @@ fn lose_a_name(lost: impl Fn(BlockNo, BlockNo) -> Vec<BlockNo>) {
         .await;
         env.fence.release_liveness_lock(a.slot());
         let before = lun.copy();
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let wanted = then_unmount(&b, write_some(&b)).await;
         env.fence.release_liveness_lock(b.slot());
-        let lost = lost(node_that_differs(&before, &lun), b.superblock().root);
+        let lost = lost(node_that_differs(&before, lun), b.superblock().root);
         for at in lost {
             lun.put(at.offset(), &before.get(at.offset(), 4096));
         }
-        repaired(&env).await;
-        check_clean(&env).await;
-        let c = mount(&env, "c").await;
+        repaired(env).await;
+        check_clean(env).await;
+        let c = mount(env, "c").await;
         then_unmount(&c, async {
             assert!(read_back(&c).await == wanted, "file contents changed");
         })
@@ -271,10 +257,8 @@ fn node_that_differs(one: &MemoryLun, other: &MemoryLun) -> BlockNo {
 /// new files got lower births than deleted files at the same address.
 #[test]
 fn a_rebuilt_group_header_gets_a_higher_version() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let first = then_unmount(&a, async {
             a.dirs.create(a.root(), b"first", file()).await.expect("create").id
         })
@@ -283,7 +267,7 @@ fn a_rebuilt_group_header_gets_a_higher_version() {
         let group = group_of(&a, first.addr);
         let header = group.plus(1).offset();
         let past = lun.get(header, 4096);
-        let b = mount(&env, "b").await;
+        let b = mount(env, "b").await;
         let deleted = then_unmount(&b, async {
             write_some(&b).await;
             let mut last = first;
@@ -297,15 +281,15 @@ fn a_rebuilt_group_header_gets_a_higher_version() {
         .await;
         env.fence.release_liveness_lock(b.slot());
         lun.put(header, &past);
-        assert_eq!(repaired(&env).await.len(), 1);
-        let c = mount(&env, "c").await;
+        assert_eq!(repaired(env).await.len(), 1);
+        let c = mount(env, "c").await;
         then_unmount(&c, async {
             let new = c.dirs.create(c.root(), b"new", file()).await.expect("create").id;
             assert_eq!(group_of(&c, new.addr), group);
             assert!(new.birth > deleted.birth, "{new:?} is no younger than {deleted:?}");
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -313,25 +297,23 @@ fn a_rebuilt_group_header_gets_a_higher_version() {
 /// be allocated or freed in such a group.
 #[test]
 fn a_group_with_a_torn_header_or_damaged_lock_is_rebuilt() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount(&env, "a").await;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
         let wanted = then_unmount(&a, write_some(&a)).await;
         env.fence.release_liveness_lock(a.slot());
         let start = |index| a.superblock().geometry().group_start(index);
         lun.put(start(0).plus(1).offset() + 512, &[7; 512]);
         lun.put(start(1).offset(), &[7; 512]);
-        assert_eq!(repaired(&env).await.len(), 2);
-        assert_eq!(repaired(&env).await, []);
-        check_clean(&env).await;
-        let b = mount(&env, "b").await;
+        assert_eq!(repaired(env).await.len(), 2);
+        assert_eq!(repaired(env).await, []);
+        check_clean(env).await;
+        let b = mount(env, "b").await;
         then_unmount(&b, async {
             assert!(read_back(&b).await == wanted, "file contents changed");
             write_some_more(&b).await;
         })
         .await;
-        check_clean(&env).await;
+        check_clean(env).await;
     });
 }
 
@@ -339,10 +321,8 @@ fn a_group_with_a_torn_header_or_damaged_lock_is_rebuilt() {
 /// repair that counted as damage, and its slot was never freed.
 #[test]
 fn a_joining_host_in_a_claim_cycle_is_recovered() {
-    let (env, time, lun) = env_with_lun(256 << 20);
-    block_on(&time, async {
-        mkfs(&env).await;
-        let sb = superblock(&env).await;
+    on_volume(256 << 20, async |env, lun| {
+        let sb = superblock(env).await;
         let journal = sb.geometry().group_start(40);
         let lock = Lock::decode(&lun.get(journal.offset(), SECTOR), sb.volume, journal);
         let taken = Lock {
@@ -361,9 +341,9 @@ fn a_joining_host_in_a_claim_cycle_is_recovered() {
             };
             lun.put(sb.geometry().slot_offset(SlotNo(slot)), &heartbeat.encode(sb.volume)[..]);
         }
-        assert_eq!(repaired(&env).await.len(), 2);
-        let a = mount(&env, "a").await;
-        then_unmount(&a, within(&env, 100_000, wait_for_takeovers(&env, &a, 2))).await;
-        check_clean(&env).await;
+        assert_eq!(repaired(env).await.len(), 2);
+        let a = mount(env, "a").await;
+        then_unmount(&a, within(env, 100_000, wait_for_takeovers(env, &a, 2))).await;
+        check_clean(env).await;
     });
 }

@@ -31,9 +31,12 @@ pub struct World {
     pub lun: Rc<MemoryLun>,
 }
 
-/// An unformatted LUN of 256 MiB.
+/// The size of the LUN for a test that needs no particular one.
+pub const DEFAULT_SIZE: u64 = 256 << 20;
+
+/// An unformatted LUN of the default size.
 pub fn world() -> World {
-    let (env, time, lun) = env_with_lun(256 << 20);
+    let (env, time, lun) = env_with_lun(DEFAULT_SIZE);
     World { env, time, lun }
 }
 
@@ -56,6 +59,39 @@ const DAY: Limits = Limits { seconds: 86_400, polls: u64::MAX, polls_at_once: 1_
 /// Runs a scenario in virtual time.
 pub fn block_on<T>(time: &Time, scenario: impl Future<Output = T>) -> T {
     time.run(DAY, scenario).unwrap_or_else(|endless| panic!("{endless}"))
+}
+
+/// Runs `scenario` in virtual time on an unformatted LUN of `size` bytes.
+pub fn on_lun<T>(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>) -> T) -> T {
+    let (env, time, lun) = env_with_lun(size);
+    block_on(&time, scenario(&env, &lun))
+}
+
+/// Runs `scenario` on a new volume that no host has mounted.
+pub fn on_volume<T>(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>) -> T) -> T {
+    on_lun(size, async |env, lun| {
+        mkfs(env).await;
+        scenario(env, lun).await
+    })
+}
+
+/// Runs `scenario` on a new volume with the host `a`, then unmounts and checks the volume.
+pub fn on_mounted_volume(size: u64, scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>, &Rc<Volume>)) {
+    on_volume(size, async |env, lun| {
+        let a = mount(env, "a").await;
+        then_unmount(&a, scenario(env, lun, &a)).await;
+        check_clean(env).await;
+    });
+}
+
+/// Runs `scenario` on a new volume with the hosts `a` and `b`, then unmounts and checks the volume.
+pub fn on_shared_volume(
+    size: u64,
+    scenario: impl AsyncFnOnce(&Env, &Rc<MemoryLun>, &Rc<Volume>, &Rc<Volume>),
+) {
+    on_volume(size, async |env, lun| {
+        on_two_hosts(env, async |a, b| scenario(env, lun, a, b).await).await;
+    });
 }
 
 /// A fence that fails while `refuses` is set.
