@@ -124,6 +124,8 @@ fn mark(clone: &Disk, copy: &str) -> Result<()> {
 fn release(clone: &Disk) -> Result<()> {
     clone.set_xattr(NEEDED_BY_XATTR, None)?;
     let history = clone.history()?;
+    // Its snapshot only keeps checksums. If that stays, the daemon logs the unlink as its loss.
+    drop(clone.delete_snapshots(|_| true));
     clone.unlink().map(|()| scrub::forget(&clone.mount, &history))
 }
 

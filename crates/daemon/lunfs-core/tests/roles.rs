@@ -2,7 +2,7 @@
 
 use lunfs_core::env::Offload;
 use lunfs_core::range_lock::{ImagePart, ImageUse};
-use lunfs_core::{DiskVersion, FileId, Kind, Volume};
+use lunfs_core::{DiskVersion, FileId, Kind, RenameMode, Volume};
 use lunfs_format::Timestamp;
 use lunfs_format::xattr::OFFLOAD_XATTR;
 
@@ -164,4 +164,40 @@ fn the_original_of_a_moved_file_is_deleted_with_no_write_before_or_after() {
         assert_eq!(b.files.open(f, Access::Write).await.err().map(|e| e.kind), Some(Kind::Stale));
         b.files.close(f, Access::Read);
     });
+}
+
+/// After a drain, the log warned for each disk that it "was deleted, and its snapshots with it",
+/// although all were safe on the other volume.
+#[test]
+fn the_removal_of_a_moved_disk_or_an_unfinished_copy_is_not_logged_as_a_deletion() {
+    const DELETED: &str = "was deleted, and its snapshots with it";
+    for (kind, expected) in [
+        (None, DELETED),
+        (Some("replica"), DELETED),
+        (Some("moved"), "has moved"),
+        (Some("incoming"), "unfinished copy"),
+        (Some("copying"), "unfinished copy"),
+    ] {
+        let _log = log::capture();
+        on_mounted_volume(DEFAULT_SIZE, async |_, _, a| {
+            let role = kind.map(|kind| format!(r#"{{"kind":"{kind}"}}"#));
+            for name in ["deleted", "replaced"] {
+                let id = disk(a, name, MIB).await;
+                a.disks.snapshot(id, b"monday").await.expect("snapshot");
+                a.disks.set_role(id, role.as_deref().map(str::as_bytes), None).await.expect("role");
+            }
+            let root = a.root();
+            a.dirs.delete_disk(root, b"deleted", false).await.expect("delete_disk");
+            a.dirs.create(root, b"new", file()).await.expect("create");
+            let rename = a.dirs.rename(root, b"new", root, b"replaced", RenameMode::Replace);
+            rename.await.expect("rename");
+        });
+        let mut lines = log::values("message");
+        lines.retain(|line| line.contains("monday"));
+        assert_eq!(lines.len(), 2, "{kind:?}: {lines:?}");
+        for line in lines {
+            assert!(line.contains(expected), "{kind:?}: {line}");
+            assert_eq!(line.contains(DELETED), expected == DELETED, "{kind:?}: {line}");
+        }
+    }
 }

@@ -7,6 +7,7 @@
 //! | `damaged` | removing the name of a damaged file |
 //! | `prefetch` | acquiring the locks of listed files in batches |
 //! | `rename` | rename in all its modes |
+//! | `snapshots` | the snapshots that are removed with a disk, and their line in the log |
 //! | `symlink` | targets of symbolic links |
 //!
 //! Invariants:
@@ -18,6 +19,7 @@ mod create;
 mod damaged;
 mod prefetch;
 mod rename;
+mod snapshots;
 mod symlink;
 
 use std::cell::{Cell, RefCell};
@@ -30,8 +32,8 @@ use lunfs_format::{Content, EntryValue, Inode, Superblock, Timestamp, Tree};
 use lunfs_rules::disk_state::Operation;
 
 use self::prefetch::Listings;
+use self::snapshots::RemovedSnapshots;
 use crate::base::Base;
-use crate::chain::snapshot_table;
 use crate::device::Device;
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::file::Files;
@@ -54,10 +56,6 @@ const ENTRIES_INLINE: usize = 2400;
 const NAME_MAX: usize = 255;
 /// Maximum link count.
 const LINKS_MAX: u32 = 65_000;
-/// Snapshot names read per scan.
-const BATCH: usize = 256;
-/// Maximum number of snapshot names in one log line.
-const LOGGED_MAX: usize = 20;
 
 /// The kind of file that a removal accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -498,10 +496,11 @@ impl Directories {
         }
         let snapshots = match self.snapshots_of_last_name(id).await {
             // A damaged snapshot table must not prevent deletion.
-            Err(_) if removal.accepts_damage() => Vec::new(),
+            Err(_) if removal.accepts_damage() => RemovedSnapshots::default(),
             found => found?,
         };
-        if matches!(removal, Removal::WithoutSnapshots | Removal::Partial) && !snapshots.is_empty()
+        if matches!(removal, Removal::WithoutSnapshots | Removal::Partial)
+            && !snapshots.names.is_empty()
         {
             return Err(Error::new(Kind::NotEmpty, "the disk has snapshots"));
         }
@@ -518,8 +517,8 @@ impl Directories {
         if last {
             self.last_link_dropped(id);
         }
-        log_deleted_snapshots(name, &snapshots);
-        Ok(snapshots)
+        snapshots.log(name);
+        Ok(snapshots.names)
     }
 
     /// Decrements the link count, and lists the file as an orphan when it reaches zero.
@@ -540,43 +539,6 @@ impl Directories {
         self.inodes.state(id).unlinked.set(true);
         self.files.reap_if_closed(id);
     }
-
-    /// Returns the snapshots that one more unlink would delete: none unless the file is a disk with
-    /// a single link. The caller holds the file's guard.
-    async fn snapshots_of_last_name(&self, id: FileId) -> Result<Vec<Vec<u8>>> {
-        let mut inode = self.inodes.current(id);
-        if inode.top.is_none() || inode.nlink > 1 {
-            return Ok(Vec::new());
-        }
-        let (table, store) = (snapshot_table(&mut inode), HeldTree { store: &self.store, id });
-        let mut names: Vec<Vec<u8>> = Vec::new();
-        loop {
-            let from = names.last().map_or(Bound::Unbounded, |last| Bound::Excluded(&last[..]));
-            let found = tree::scan(&store, &table, from, BATCH).await?;
-            if found.is_empty() {
-                return Ok(names);
-            }
-            names.extend(found.into_iter().map(|(name, _)| name.to_vec()));
-        }
-    }
-}
-
-/// Logs the snapshots deleted with a disk, since `mv` and `rm` cannot report them.
-fn log_deleted_snapshots(disk: &[u8], snapshots: &[Vec<u8>]) {
-    if snapshots.is_empty() {
-        return;
-    }
-    let quote = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
-    let mut names: Vec<String> =
-        snapshots.iter().take(LOGGED_MAX).map(|name| quote(name)).collect();
-    if snapshots.len() > LOGGED_MAX {
-        names.push(format!("and {} more", snapshots.len() - LOGGED_MAX));
-    }
-    let (disk, names) = (quote(disk), names.join(", "));
-    tracing::warn!(
-        event = "disk",
-        "the disk {disk} was deleted, and its snapshots with it: {names}"
-    );
 }
 
 /// Decrements the link count of a directory that loses a subdirectory.

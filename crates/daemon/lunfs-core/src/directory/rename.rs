@@ -8,7 +8,8 @@
 use lunfs_format::{Inode, Lock, RENAME_LOCK};
 use lunfs_rules::disk_state::Operation;
 
-use super::{Dir, Directories, LINKS_MAX, drop_subdir_link, log_deleted_snapshots};
+use super::snapshots::RemovedSnapshots;
+use super::{Dir, Directories, LINKS_MAX, drop_subdir_link};
 use crate::error::{Error, Kind, RACES_MAX, Result};
 use crate::lock::table::{LockId, LockKind};
 use crate::store::allocate::Purpose;
@@ -237,7 +238,7 @@ impl Directories {
         let snapshots = match op.to.filter(|_| op.mode.replaces()) {
             // A damaged snapshot table must not prevent replacement.
             Some(to) => self.snapshots_of_last_name(to).await.unwrap_or_default(),
-            None => Vec::new(),
+            None => RemovedSnapshots::default(),
         };
         let mut tx = self.store.begin(24, Purpose::New).await?;
         let same = op.dir == op.to_dir;
@@ -305,7 +306,7 @@ impl Directories {
         tx.apply();
         if let Some(id) = last {
             self.last_link_dropped(id);
-            log_deleted_snapshots(op.to_name, &snapshots);
+            snapshots.log(op.to_name);
         }
         Ok(())
     }
