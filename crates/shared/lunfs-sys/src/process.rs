@@ -1,6 +1,6 @@
 //! Processes, as `/proc` shows them.
 
-use std::fs;
+use std::{fs, io};
 
 /// The pids of all visible processes.
 pub fn processes() -> impl Iterator<Item = u32> {
@@ -11,9 +11,13 @@ pub fn processes() -> impl Iterator<Item = u32> {
 /// A line of `/proc/ID/status`, by its name with the colon. Unlike `stat`, this file can be read
 /// while its process is stuck in `exec`.
 pub fn status_field(id: impl std::fmt::Display, name: &str) -> Option<String> {
-    let status = fs::read(format!("/proc/{id}/status")).ok()?;
+    try_status_field(id, name).ok()?
+}
+
+fn try_status_field(id: impl std::fmt::Display, name: &str) -> io::Result<Option<String>> {
+    let status = fs::read(format!("/proc/{id}/status"))?;
     let status = String::from_utf8_lossy(&status);
-    Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().to_owned())
+    Ok(status.lines().find_map(|line| line.strip_prefix(name)).map(|value| value.trim().to_owned()))
 }
 
 /// The process of a thread.
@@ -29,8 +33,13 @@ pub fn parent_of(pid: u32) -> Option<u32> {
 /// Whether root or this process's user has started a process. The name, arguments and locks of any
 /// other prove nothing. The real user counts, since a setuid program has those from its caller.
 pub fn is_trusted_process(pid: u32) -> bool {
-    let real = status_field(pid, "Uid:").and_then(|ids| ids.split('\t').next()?.parse().ok());
-    real.is_some_and(|user: u32| user == 0 || user == rustix::process::getuid().as_raw())
+    try_is_trusted_process(pid).unwrap_or(false)
+}
+
+/// Like [`is_trusted_process`], for a caller that must not overlook a trusted process.
+pub fn try_is_trusted_process(pid: u32) -> io::Result<bool> {
+    let real = try_status_field(pid, "Uid:")?.and_then(|ids| ids.split('\t').next()?.parse().ok());
+    Ok(real.is_some_and(|user: u32| user == 0 || user == rustix::process::getuid().as_raw()))
 }
 
 /// Whether a process is gone, has given up its memory, or was killed.

@@ -15,15 +15,15 @@
 //! keeps its locks on sound storage too. Each mount therefore shows its volume identity in a lock,
 //! and the LUNs of other volumes are not read. The rest are read at once, under one deadline.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use lunfs_format::{Heartbeat, HeartbeatState, SLOT_COUNT_MAX, SlotNo, VolumeId};
-use lunfs_sys::process::{is_trusted_process, processes};
+use lunfs_sys::process::{is_exiting, process_name, try_is_trusted_process};
 use lunfs_sys::timeout::with_timeout;
 use lunfs_sys::{HostError, Result, boottime, device_name, ofd};
 
@@ -116,7 +116,7 @@ pub(crate) fn duplicate_in_use(source: &Arc<Source>) -> Option<String> {
 fn twin_in_use(source: &Arc<Source>) -> Result<Option<LunInUse>> {
     let Some(here) = Heartbeats::try_of(source)? else { return Ok(None) };
     let ours = here.superblock().identity;
-    let luns = luns_in_use(source.file_key()?, |lun| lun.may_have(ours));
+    let luns = luns_in_use(source.file_key()?, |lun| lun.may_have(ours))?;
     let if_twin =
         move |lun: &LunInUse| Ok((read_identity(&lun.link)? == Some(ours)).then(|| lun.clone()));
     Ok(read_all(luns, IO_TIMEOUT, if_twin).pop())
@@ -135,7 +135,7 @@ fn scan(here: &Heartbeats, fence: &FenceState) -> Result<Option<Duplicate>> {
     let may_matter = |lun: &LunInUse| {
         lun.may_have(superblock.identity) || hidden.iter().any(|host| host.pid == lun.pid)
     };
-    let luns = luns_in_use(here.source().file_key()?, may_matter);
+    let luns = luns_in_use(here.source().file_key()?, may_matter)?;
     let wait = Duration::from_millis(superblock.timing.heartbeat_ms.into()) * HEARTBEATS;
     let here = here.clone();
     let others = read_all(luns, wait + IO_TIMEOUT, move |lun| examine(lun, &here, wait));
@@ -288,29 +288,85 @@ impl LunInUse {
 
 /// The LUNs in use by visible processes that `may_matter`, other than `except`. Any user can lock a
 /// file that claims the identity of a volume.
-fn luns_in_use(except: FileKey, may_matter: impl Fn(&LunInUse) -> bool) -> Vec<LunInUse> {
-    let is_other = |lun: &LunInUse| {
-        fs::metadata(&lun.link).is_ok_and(|info| FileKey::of(info.dev(), info.ino()) != except)
+fn luns_in_use(except: FileKey, may_matter: impl Fn(&LunInUse) -> bool) -> Result<Vec<LunInUse>> {
+    let is_other = |lun: &LunInUse| match fs::metadata(&lun.link) {
+        Ok(info) => FileKey::of(info.dev(), info.ino()) != except,
+        // A LUN that fails is logged when it is read.
+        Err(e) => !is_gone(&e),
     };
-    let all = processes().filter(|pid| is_trusted_process(*pid)).flat_map(luns_of);
-    all.filter(may_matter).filter(is_other).collect()
+    let mut luns = Vec::new();
+    let pids = numbers_in("/proc").map_err(|e| HostError::io("cannot list the processes", e))?;
+    for pid in pids {
+        match luns_of(pid) {
+            Ok(found) => luns.extend(found),
+            Err(e) if is_gone(&e) || is_out_of_sight(pid, &e) => {}
+            Err(e) => {
+                let what = format!("cannot check whether process {pid} has this volume mounted");
+                return Err(HostError::io(what, e));
+            }
+        }
+    }
+    Ok(luns.into_iter().filter(may_matter).filter(is_other).collect())
 }
 
-fn luns_of(pid: u32) -> Vec<LunInUse> {
-    let dir = PathBuf::from(format!("/proc/{pid}"));
-    // Processes may exit during the scan; skip whatever cannot be read.
-    let files = fs::read_dir(dir.join("fd")).into_iter().flatten().filter_map(Result::ok);
-    let lun = |file: fs::DirEntry| {
-        let path = fs::read_link(file.path()).ok()?;
-        // Skip sockets and pipes, which are numerous and have no such locks.
-        let info = path.is_absolute().then(|| dir.join("fdinfo").join(file.file_name()))?;
-        let info = fs::read_to_string(info).ok()?;
-        let slot = info.lines().find_map(slot_locked)?;
-        let mut shared = info.lines().filter_map(|line| byte_locked(line, "READ"));
-        let identity_byte = shared.find(|byte| *byte >= IDENTITY_BASE);
-        Some(LunInUse { pid, link: file.path(), path, slot, identity_byte })
+/// Whether an error of `/proc` says that the process has exited, or has closed the file.
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH))
+}
+
+/// Whether a denied access to the files of a process is to be expected. Other users never see those
+/// of root, and a container or a security module hides some from root too. But root must be able to
+/// examine each running lunfs.
+fn is_out_of_sight(pid: u32, error: &io::Error) -> bool {
+    let must_be_visible = || {
+        rustix::process::geteuid().is_root()
+            && process_name(pid.into()).is_some_and(|name| name.starts_with("lunfs"))
+            && !is_exiting(pid.cast_signed())
     };
-    files.filter_map(lun).collect()
+    error.kind() == io::ErrorKind::PermissionDenied && !must_be_visible()
+}
+
+/// The processes or file descriptors in a directory of `/proc`.
+fn numbers_in(directory: &str) -> io::Result<Vec<u32>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        numbers.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()));
+    }
+    Ok(numbers)
+}
+
+/// The LUNs that a process uses, if it is trusted.
+fn luns_of(pid: u32) -> io::Result<Vec<LunInUse>> {
+    let mut luns = Vec::new();
+    if !try_is_trusted_process(pid)? {
+        return Ok(luns);
+    }
+    for fd in numbers_in(&format!("/proc/{pid}/fd"))? {
+        match lun_at(pid, fd) {
+            Err(e) if is_gone(&e) => {}
+            lun => luns.extend(lun?),
+        }
+    }
+    Ok(luns)
+}
+
+/// The LUN behind a file descriptor, if that holds a liveness lock.
+fn lun_at(pid: u32, fd: u32) -> io::Result<Option<LunInUse>> {
+    let link = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
+    let path = match fs::read_link(&link) {
+        Err(e) if e.raw_os_error() == Some(libc::ENAMETOOLONG) => link.clone(),
+        path => path?,
+    };
+    // Skip sockets and pipes, which are numerous and have no such locks.
+    if !path.is_absolute() {
+        return Ok(None);
+    }
+    let info = fs::read(format!("/proc/{pid}/fdinfo/{fd}"))?;
+    let info = String::from_utf8_lossy(&info);
+    let Some(slot) = info.lines().find_map(slot_locked) else { return Ok(None) };
+    let mut shared = info.lines().filter_map(|line| byte_locked(line, "READ"));
+    let identity_byte = shared.find(|byte| *byte >= IDENTITY_BASE);
+    Ok(Some(LunInUse { pid, link, path, slot, identity_byte }))
 }
 
 /// Parses the slot of a liveness lock. Readers of a copy, repair and `format` lock all slots at

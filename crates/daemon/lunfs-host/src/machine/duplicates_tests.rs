@@ -1,6 +1,7 @@
 //! One LUN under two names, a copy and its original, and unrelated volumes.
 
 use std::mem::MaybeUninit;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command};
 use std::sync::Barrier;
@@ -127,6 +128,27 @@ fn a_lun_that_cannot_be_read_is_neither_unique_nor_a_copy() {
     assert_eq!(are_distinct_luns(&there, &here, SLOT, POLL_INTERVAL * 5), Some(false));
 }
 
+/// An unreadable `/proc/PID/fd` counted as a process without mounts, so a copy was mounted beside
+/// its original.
+#[test]
+fn a_failed_scan_of_the_processes_does_not_show_that_a_lun_is_unique() {
+    let id = VolumeId(random_bytes());
+    let [original, copy] = [(); 2].map(|()| volume(id, &scratch::heartbeat_of(SLOT, 0)));
+    let lock = locked(&original);
+    let source = open(copy.path());
+    // These list the processes and their files, and read `status` and `fdinfo`.
+    for call in [libc::SYS_getdents64, libc::SYS_read] {
+        let check = || twin_in_use(&source).map(|twin| twin.is_some());
+        let found = scratch::with_failing(call, libc::ENOMEM, check);
+        assert!(found.is_err(), "system call {call}: {found:?}");
+    }
+    let own = std::process::id();
+    assert!(scratch::with_failing(libc::SYS_getdents64, libc::ENOMEM, || luns_of(own)).is_err());
+    let lun = || lun_at(own, lock.as_raw_fd().cast_unsigned());
+    assert!(lun().unwrap().is_some());
+    assert!(scratch::without_descriptors(lun).is_err());
+}
+
 /// The original was remounted after it was copied. Both could then be mounted for writing with one
 /// identity.
 #[test]
@@ -228,6 +250,6 @@ fn the_lun_of_another_process_has_its_own_name() {
     let scratch = Scratch::image("named", 1 << 20);
     let _lock = locked(&scratch);
     let own = fs::canonicalize(scratch.path()).unwrap();
-    let lun = luns_of(std::process::id()).into_iter().find(|lun| lun.path == own).unwrap();
+    let lun = luns_of(std::process::id()).unwrap().into_iter().find(|lun| lun.path == own).unwrap();
     assert_eq!(Source::open(&lun.link, Access::ReadOnly).unwrap().path(), own);
 }
