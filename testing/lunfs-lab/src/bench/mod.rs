@@ -3,7 +3,6 @@
 mod backup;
 mod cluster;
 mod cpu;
-mod disks;
 mod files;
 mod import;
 mod mover;
@@ -36,9 +35,7 @@ pub struct Options {
 enum Benchmark {
     /// File operations on one and two hosts, beside bindfs over the file system of /var/tmp
     Files(files::Options),
-    /// Disk I/O by each protocol, beside a bare file and qemu-storage-daemon
-    Disks(disks::Options),
-    /// A database, a file server and single kinds of requests: on a file export, a raw device and
+    /// A database, a file server and single kinds of requests: on an export, a raw device and
     /// a qcow2 chain, through QEMU's block layer
     Qemu(qemu::Options),
     /// Two hosts that write one disk, beside a lone guest
@@ -116,7 +113,6 @@ pub fn run(options: &Options) -> Result<TaskResult> {
     }
     match &options.benchmark {
         Benchmark::Files(options) => files::run(options)?,
-        Benchmark::Disks(options) => disks::run(options)?,
         Benchmark::Qemu(options) => qemu::run(options)?,
         Benchmark::Shared(options) => qemu::shared::run(options)?,
         Benchmark::Mover(options) => mover::run(options)?,

@@ -7,8 +7,9 @@ use anyhow::{Result, ensure};
 use rustix::process::Pid;
 use serde_json::Value;
 
+use super::client::{BlkioClient, Request};
+use super::export::Export;
 use super::workload::Stream;
-use crate::bench::disks::{BlkioClient, Client as _, Export, Protocol, Request};
 use crate::prove::TIMEOUT;
 use crate::prove::writer::Rng;
 
@@ -56,8 +57,7 @@ impl Guest {
     /// Starts QEMU on a block node with a disk of this size.
     pub fn start(mut node: Value, size: u64, socket: &Path) -> Result<Guest> {
         node["node-name"] = "disk".into();
-        let (process, _qemu) =
-            Export::of_qemu(&node.to_string(), Protocol::VhostUserBlk, socket, false)?;
+        let (process, _qemu) = Export::of_qemu(&node.to_string(), socket)?;
         Ok(Guest { client: BlkioClient::connect(socket)?, size, random: Rng(1), process, _qemu })
     }
 
@@ -127,6 +127,6 @@ impl Guest {
     }
 
     pub fn flush(&mut self) -> Result<()> {
-        self.client.flush()
+        self.client.complete(Request::Flush).map(drop)
     }
 }

@@ -1,6 +1,8 @@
-//! `bench qemu`: a file export beside what its users would pick instead, all through QEMU's own
+//! `bench qemu`: a disk of lunfs beside what its users would pick instead, all through QEMU's own
 //! block layer. In each round, every workload runs on all sides in direct succession.
 
+mod client;
+mod export;
 mod guest;
 pub mod shared;
 mod sides;
@@ -14,6 +16,7 @@ use anyhow::Result;
 use clap::Args;
 use xtask::{shell, tools};
 
+use self::export::Protocol;
 use self::sides::{Sample, Sides, VOLUME_SIZE};
 use self::slow_lun::Commands;
 use self::storage::Storage;
@@ -41,7 +44,10 @@ pub struct Options {
     /// Run only the workloads whose name contains one of these, as in "database,first"
     #[arg(long, value_delimiter = ',')]
     points: Vec<String>,
-    /// How QEMU submits requests to lunfs
+    /// How QEMU reaches lunfs
+    #[arg(long, value_enum, default_value_t = Protocol::FileExport)]
+    protocol: Protocol,
+    /// How QEMU submits requests to a file of lunfs
     #[arg(long, default_value = "io_uring", value_parser = ["io_uring", "native", "threads"])]
     aio: String,
     #[command(flatten)]
@@ -75,7 +81,7 @@ fn run_on_new_disks(options: &Options, workloads: &[Workload], tables: &mut Tabl
     let (mut storage, commands) = (Storage::new(&world), Commands::default());
     world.format_device(storage.add(VOLUME_SIZE, true, &commands)?)?;
     let (host, disks) = (world.mount("a")?, workloads[0].disks);
-    let mut sides = Sides::create(&world, &host, &mut storage, commands, disks, &options.aio)?;
+    let mut sides = Sides::create(&world, &host, &mut storage, commands, disks, options)?;
     storage.calibrate(Duration::from_micros(options.latency))?;
     for (rows, has_cache) in tables.iter_mut().zip([false, true]) {
         storage.set_write_cache(has_cache)?;

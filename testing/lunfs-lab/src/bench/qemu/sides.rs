@@ -16,12 +16,13 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use xtask::shell;
 
+use super::Options;
+use super::export::{Export, Protocol};
 use super::guest::{Completed, Guest};
 use super::slow_lun::Commands;
 use super::storage::Storage;
 use super::workload::{LARGE_WRITE, State, Stream, WRITE, Workload};
 use crate::bench::cpu;
-use crate::bench::disks::{Export, Protocol};
 use crate::prove::TIMEOUT;
 use crate::prove::world::{Host, World};
 
@@ -54,7 +55,7 @@ pub struct Sample {
 pub struct Sides<'a> {
     world: &'a World,
     host: &'a Host,
-    aio: &'a str,
+    options: &'a Options,
     disks: u64,
     raw: PathBuf,
     /// The devices of the qcow2 images, from the oldest snapshot to the current state.
@@ -75,7 +76,7 @@ impl<'a> Sides<'a> {
         storage: &mut Storage,
         of_volume: Commands,
         disks: u64,
-        aio: &'a str,
+        options: &'a Options,
     ) -> Result<Sides<'a>> {
         let commands = [Commands::default(), Commands::default(), of_volume];
         let raw = storage.add(SIZE, true, &commands[RAW])?;
@@ -86,7 +87,7 @@ impl<'a> Sides<'a> {
         let mut sides = Sides {
             world,
             host,
-            aio,
+            options,
             disks,
             raw,
             layers,
@@ -131,9 +132,14 @@ impl<'a> Sides<'a> {
                 let file = part_of(device, number, image_size);
                 direct(json!({"driver": "qcow2", "file": file, "backing": backing}))
             });
-            let (path, export) = Export::start(self.world, disk, Protocol::FileExport)?;
+            let (path, export) = Export::start(self.world, disk, self.options.protocol)?;
             self.exports.extend(export);
-            let file = direct(json!({"driver": "file", "filename": path, "aio": self.aio}));
+            let file = direct(match self.options.protocol {
+                Protocol::FileExport | Protocol::File => {
+                    json!({"driver": "file", "filename": path, "aio": self.options.aio})
+                }
+                Protocol::Nbd => json!({"driver": "nbd", "server": {"type": "unix", "path": path}}),
+            });
             let lunfs = direct(json!({"driver": "raw", "file": file}));
             for (side, node) in
                 [part_of(&self.raw, number, size), chain, lunfs].into_iter().enumerate()

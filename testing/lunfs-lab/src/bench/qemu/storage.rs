@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_harness::LoopDevice;
 
+use super::client::{BlkioClient, Request};
 use super::slow_lun::{self, Commands, Delay};
-use crate::bench::disks::{BlkioClient, Client as _, Request};
 use crate::prove::world::World;
 
 const CALIBRATIONS: u32 = 6;
@@ -51,12 +51,9 @@ impl Storage {
     pub fn calibrate(&self, latency: Duration) -> Result<()> {
         let mut client = BlkioClient::open(self.devices.first().context("no device")?.path())?;
         for _ in 0..CALIBRATIONS {
-            let mut latencies = Vec::new();
-            for _ in 0..CALIBRATION_READS {
-                client.submit(Request::Read { at: 0, len: 4096 });
-                client.wait(&mut latencies)?;
-            }
-            let found = latencies.iter().sum::<Duration>() / CALIBRATION_READS;
+            let read = |_| client.complete(Request::Read { at: 0, len: 4096 });
+            let total = (0..CALIBRATION_READS).map(read).sum::<Result<Duration>>()?;
+            let found = total / CALIBRATION_READS;
             let missing = latency.as_nanos() as i64 - found.as_nanos() as i64;
             // Only half, so that one disturbed run does not decide.
             let delay = self.delay.load(Ordering::Relaxed).saturating_add_signed(missing / 2);

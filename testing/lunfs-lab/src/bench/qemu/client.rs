@@ -1,5 +1,5 @@
-//! The client interface of all protocols, and its implementation with `blkio` for vhost-user-blk
-//! and files. Clients block while they wait, so that the processors are free for the server.
+//! A `blkio` client for vhost-user-blk and devices. It blocks while it waits, so that the
+//! processors are free for the server.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -23,7 +23,7 @@ const DEPTH_MAX: usize = 32;
 const BYTES_MAX: usize = 8 << 20;
 const HUGE_PAGE: usize = 2 << 20;
 /// The value of each written byte. A server could skip zeroes.
-pub const PATTERN: u8 = 0x5a;
+const PATTERN: u8 = 0x5a;
 
 /// A request to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,21 +31,6 @@ pub enum Request {
     Read { at: u64, len: usize },
     Write { at: u64, len: usize },
     Flush,
-}
-
-/// A connection to a disk.
-pub trait Client: Send {
-    /// Queues a request.
-    fn submit(&mut self, request: Request);
-
-    /// Sends queued requests, blocks until some are complete, and appends their latencies.
-    fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()>;
-
-    /// Flushes the disk. No request may be in flight.
-    fn flush(&mut self) -> Result<()> {
-        self.submit(Request::Flush);
-        self.wait(&mut Vec::new())
-    }
 }
 
 /// One queue of a `blkio` driver.
@@ -141,6 +126,15 @@ impl BlkioClient {
         Ok(())
     }
 
+    /// Sends one request, and returns its latency. No other may be in flight.
+    pub fn complete(&mut self, request: Request) -> Result<Duration> {
+        assert_eq!(self.busy, 0, "another request is in flight");
+        self.submit_as(0, request);
+        let mut latency = None;
+        self.wait_at_most(TIMEOUT, |_, time| latency = Some(time))?;
+        latency.with_context(|| format!("no request has completed in {TIMEOUT:?}"))
+    }
+
     fn write_buffer(&self, index: usize, len: usize) -> *mut u8 {
         assert!((index + 1) * len <= BYTES_MAX, "too many bytes in flight");
         (self.buffers + index * len) as *mut u8
@@ -148,19 +142,6 @@ impl BlkioClient {
 
     fn read_buffer(&self, index: usize, len: usize) -> *mut u8 {
         self.write_buffer(index, len).wrapping_add(BYTES_MAX)
-    }
-}
-
-impl Client for BlkioClient {
-    fn submit(&mut self, request: Request) {
-        self.submit_as(self.busy.trailing_ones() as usize, request);
-    }
-
-    fn wait(&mut self, latencies: &mut Vec<Duration>) -> Result<()> {
-        let before = latencies.len();
-        self.wait_at_most(TIMEOUT, |_, latency| latencies.push(latency))?;
-        ensure!(latencies.len() > before, "no request has completed in {TIMEOUT:?}");
-        Ok(())
     }
 }
 
