@@ -13,6 +13,7 @@ mod parameters;
 mod skips;
 mod sources;
 mod terms;
+mod tuples;
 
 use std::fmt;
 
@@ -63,6 +64,7 @@ const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
     sources::check,
     sources::stale_exceptions,
     parameters::check,
+    tuples::check,
     skips::check,
     documents::check,
     events::check,
