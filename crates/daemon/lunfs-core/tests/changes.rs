@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use fastrand::Rng;
+
 use crate::support::disks::*;
 use crate::support::*;
 use lunfs_core::{Change, DiskVersion, Fallocate, FileId, Kind, Volume};
@@ -156,14 +158,14 @@ struct Model {
     snapshots: BTreeMap<String, Image>,
 }
 
-async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
-    let number = rng.below(disks.len() as u64) as usize;
+async fn step(v: &Rc<Volume>, rng: &mut Rng, disks: &mut Vec<Model>, n: u64) {
+    let number = rng.usize(..disks.len());
     let count = disks.len();
     let Model { id, now, snapshots } = &mut disks[number];
     let (id, size) = (*id, now.bytes.len() as u64);
-    let (at, len) = rng.range(size);
+    let (at, len) = random_range(rng, size);
     let range = at as usize..(at + len) as usize;
-    match rng.below(20) {
+    match rng.u64(..20) {
         0..=6 => {
             let data = pattern(len as usize, n as u8 | 1);
             put(v, id, at, &data).await;
@@ -172,13 +174,13 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
         }
         7..=9 if len > 0 => {
             let zero = Fallocate::ZeroRange { keep_size: true };
-            let mode = if rng.below(2) == 0 { Fallocate::PunchHole } else { zero };
+            let mode = if rng.u64(..2) == 0 { Fallocate::PunchHole } else { zero };
             v.data.fallocate(id, at, len, mode).await.expect("fallocate");
             now.bytes[range].fill(0);
             now.touch(at, at + len);
         }
         10 => {
-            let to = rng.below(5 * EXTENT);
+            let to = rng.u64(..5 * EXTENT);
             resize(v, id, to).await;
             now.bytes.resize(to as usize, 0);
             now.touch(size.min(to), size.max(to));
@@ -190,7 +192,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut Vec<Model>, n: u64) {
             now.since.insert((number, name), BTreeSet::new());
         }
         15..=16 if snapshots.len() > 1 => {
-            let at = rng.below(snapshots.len() as u64) as usize;
+            let at = rng.usize(..snapshots.len());
             let name = snapshots.keys().nth(at).cloned().expect("below");
             v.disks.delete_snapshot(id, name.as_bytes()).await.expect("delete_snapshot");
             snapshots.remove(&name);
@@ -263,8 +265,8 @@ async fn assert_mapped(v: &Volume, lun: &MemoryLun, moment: DiskVersion<'_>, ima
     assert_eq!(at, image.bytes.len() as u64);
 }
 
-async fn compare_some(v: &Volume, lun: &MemoryLun, rng: &mut Lcg, disks: &[Model]) {
-    let mut pick = || (rng.below(disks.len() as u64) as usize, rng.below(1 << 20) as usize);
+async fn compare_some(v: &Volume, lun: &MemoryLun, rng: &mut Rng, disks: &[Model]) {
+    let mut pick = || (rng.usize(..disks.len()), rng.usize(..1 << 20));
     let ((one, at), (other, to)) = (pick(), pick());
     let (one, other) = (&disks[one], &disks[if at % 3 == 0 { other } else { one }]);
     let Some((name, old)) = one.snapshots.iter().nth(at % one.snapshots.len().max(1)) else {
@@ -289,18 +291,18 @@ fn diffs_of_a_random_history_are_exact() {
         block_on(&time, async {
             mkfs(&env).await;
             on_two_hosts(&env, async |a, b| {
-                let mut rng = Lcg(seed);
+                let mut rng = Rng::with_seed(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
                 let now = Image { bytes: vec![0; 4 * EXTENT as usize], ..Image::default() };
                 let mut disks = vec![Model { id, now, snapshots: BTreeMap::new() }];
                 for n in 0..200 {
-                    let v = if rng.below(3) == 0 { b } else { a };
+                    let v = if rng.u64(..3) == 0 { b } else { a };
                     step(v, &mut rng, &mut disks, n).await;
                     if n % 20 == 19 {
                         // Let merges run.
                         sleep(&env, 20_000).await;
                     }
-                    let v = if rng.below(3) == 0 { b } else { a };
+                    let v = if rng.u64(..3) == 0 { b } else { a };
                     compare_some(v, &lun, &mut rng, &disks).await;
                 }
                 merged = a.counters().layers_merged + b.counters().layers_merged;

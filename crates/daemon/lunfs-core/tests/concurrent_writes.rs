@@ -4,6 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use fastrand::Rng;
+
 use crate::support::disks::*;
 use crate::support::*;
 use futures_util::future::{join, join_all};
@@ -65,12 +67,13 @@ fn first_writes_to_one_extent_share_its_run() {
 fn concurrent_writes_are_all_stored() {
     const SIZE: u64 = 4 * MIB;
     on_volume(512 * MIB, async |env, _| {
-        let mut rng = Lcg(11);
+        let mut rng = Rng::with_seed(11);
         let mut model = vec![0; SIZE as usize];
         on_two_hosts(env, async |a, b| {
             let d = disk(a, "d", SIZE).await;
             for round in 0..60u8 {
-                let mut writes: Vec<(u64, u64)> = (0..40).map(|_| rng.range(SIZE)).collect();
+                let mut writes: Vec<(u64, u64)> =
+                    (0..40).map(|_| random_range(&mut rng, SIZE)).collect();
                 writes.sort_unstable();
                 let mut end = 0;
                 writes.retain(|(at, len)| {

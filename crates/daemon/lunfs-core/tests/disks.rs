@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use fastrand::Rng;
+
 use crate::support::disks::*;
 use crate::support::*;
 use lunfs_core::{Fallocate, FileId, Kind, Seek, SetAttr, Volume};
@@ -409,24 +411,24 @@ fn a_map_that_points_into_another_layer_is_an_error() {
 }
 
 /// Applies one random operation to the volume and the model.
-async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>, n: u64) {
+async fn step(v: &Rc<Volume>, rng: &mut Rng, disks: &mut BTreeMap<String, Model>, n: u64) {
     let names: Vec<String> = disks.keys().cloned().collect();
-    let name = names[rng.below(names.len() as u64) as usize].clone();
+    let name = names[rng.usize(..names.len())].clone();
     let count = disks.len();
     let model = disks.get_mut(&name).expect("get_mut");
     let size = model.bytes.len() as u64;
     let id = model.id;
-    match rng.below(26) {
+    match rng.u64(..26) {
         0..=7 => {
-            let (at, len) = rng.range(size);
+            let (at, len) = random_range(rng, size);
             let data = pattern(len as usize, n as u8 | 1);
             put(v, id, at, &data).await;
             model.bytes[at as usize..(at + len) as usize].copy_from_slice(&data);
         }
         8..=11 => {
-            let (at, len) = rng.range(size);
+            let (at, len) = random_range(rng, size);
             if len > 0 {
-                let mode = match rng.below(3) {
+                let mode = match rng.u64(..3) {
                     0 => Fallocate::Allocate { keep_size: true },
                     1 => Fallocate::PunchHole,
                     _ => Fallocate::ZeroRange { keep_size: true },
@@ -438,7 +440,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
             }
         }
         12..=13 => {
-            let to = rng.below(5 * EXTENT);
+            let to = rng.u64(..5 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
             v.files.setattr(id, set).await.expect("setattr");
             model.bytes.resize(to as usize, 0);
@@ -457,7 +459,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         18..=20 => {
             let new = format!("d{n}");
             let last = model.snapshots.iter().next_back();
-            let last = last.filter(|_| rng.below(2) == 0);
+            let last = last.filter(|_| rng.u64(..2) == 0);
             let bytes = last.map_or(&model.bytes, |(_, bytes)| bytes).clone();
             let id = clone(v, id, last.map(|(name, _)| name.as_str()), &new).await;
             disks.insert(new, Model { id, bytes, snapshots: BTreeMap::new() });
@@ -475,7 +477,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         }
         23..=24 => roll_back(v, rng, model).await,
         _ => {
-            let at = rng.below(size + 1);
+            let at = rng.u64(..size + 1);
             let data = v.data.seek(id, at, Seek::Data).await.ok();
             let is_hole =
                 |from: u64, to: u64| is_all_zero(&model.bytes[from as usize..to as usize]);
@@ -489,17 +491,17 @@ fn a_random_history_matches_the_model() {
     let seeds = std::env::var("LUNFS_DISK_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     for seed in 0..seeds.unwrap_or(4) {
         on_shared_volume(1024 * MIB, async |_, _, a, b| {
-            let mut rng = Lcg(seed);
+            let mut rng = Rng::with_seed(seed);
             let id = disk(a, "d", 4 * EXTENT).await;
             let bytes = vec![0; 4 * EXTENT as usize];
             let first = Model { id, bytes, snapshots: BTreeMap::new() };
             let mut disks = BTreeMap::from([("d".to_owned(), first)]);
             for n in 0..150 {
-                let v = if rng.below(3) == 0 { b } else { a };
+                let v = if rng.u64(..3) == 0 { b } else { a };
                 step(v, &mut rng, &mut disks, n).await;
-                let at = rng.below(disks.len() as u64) as usize;
+                let at = rng.usize(..disks.len());
                 let (name, model) = disks.iter().nth(at).expect("nth");
-                let other = if rng.below(2) == 0 { a } else { b };
+                let other = if rng.u64(..2) == 0 { a } else { b };
                 let found = self::bytes(other, model.id).await;
                 let wrong = first_difference(&found, &model.bytes);
                 assert_eq!(wrong, None, "seed {seed}, step {n}: first wrong byte of {name}");

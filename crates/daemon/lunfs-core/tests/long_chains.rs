@@ -207,10 +207,9 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
                 put(&a, d, at, &data).await;
                 a.disks.snapshot(d, format!("s{n}").as_bytes()).await.expect("snapshot");
             }
-            let mut rng = 1u64;
+            let mut rng = fastrand::Rng::with_seed(1);
             for _ in 0..MANY / 2 {
-                rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let n = remaining.remove((rng >> 33) as usize % remaining.len());
+                let n = remaining.remove(rng.usize(..remaining.len()));
                 a.disks
                     .delete_snapshot(d, format!("s{n}").as_bytes())
                     .await

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use fastrand::Rng;
+
 use crate::support::disks::*;
 use crate::support::*;
 use lunfs_core::env::{Env, Instant};
@@ -73,23 +75,23 @@ fn a_snapshot_keeps_its_identity_across_a_merge() {
 }
 
 /// Applies one random operation to the volume and the model.
-async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>, n: u64) {
+async fn step(v: &Rc<Volume>, rng: &mut Rng, disks: &mut BTreeMap<String, Model>, n: u64) {
     let names: Vec<String> = disks.keys().cloned().collect();
-    let name = names[rng.below(names.len() as u64) as usize].clone();
+    let name = names[rng.usize(..names.len())].clone();
     let count = disks.len();
     let model = disks.get_mut(&name).expect("get_mut");
     let (id, size) = (model.id, model.bytes.len() as u64);
-    match rng.below(26) {
+    match rng.u64(..26) {
         0..=8 => {
-            let (at, len) = rng.range(size);
+            let (at, len) = random_range(rng, size);
             let data = pattern(len as usize, n as u8 | 1);
             put(v, id, at, &data).await;
             model.bytes[at as usize..(at + len) as usize].copy_from_slice(&data);
         }
         9..=10 => {
-            let (at, len) = rng.range(size);
+            let (at, len) = random_range(rng, size);
             if len > 0 {
-                let is_kept = rng.below(3) == 0;
+                let is_kept = rng.u64(..3) == 0;
                 let keep_size = true;
                 let mode =
                     if is_kept { Fallocate::ZeroRange { keep_size } } else { Fallocate::PunchHole };
@@ -98,7 +100,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
             }
         }
         11..=12 => {
-            let to = rng.below(6 * EXTENT);
+            let to = rng.u64(..6 * EXTENT);
             let set = SetAttr { size: Some(to), ..SetAttr::default() };
             v.files.setattr(id, set).await.expect("setattr");
             model.bytes.resize(to as usize, 0);
@@ -109,7 +111,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
             model.snapshots.insert(snapshot, model.bytes.clone());
         }
         18..=21 => {
-            let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
+            let some = rng.usize(..model.snapshots.len().max(1));
             if let Some(snapshot) = model.snapshots.keys().nth(some).cloned() {
                 v.disks.delete_snapshot(id, snapshot.as_bytes()).await.expect("delete_snapshot");
                 model.snapshots.remove(&snapshot);
@@ -118,7 +120,7 @@ async fn step(v: &Rc<Volume>, rng: &mut Lcg, disks: &mut BTreeMap<String, Model>
         22 if count < 4 => {
             let new = format!("d{n}");
             let last = model.snapshots.iter().next_back();
-            let last = last.filter(|_| rng.below(2) == 0);
+            let last = last.filter(|_| rng.u64(..2) == 0);
             let bytes = last.map_or(&model.bytes, |(_, bytes)| bytes).clone();
             let id = clone(v, id, last.map(|(name, _)| name.as_str()), &new).await;
             disks.insert(new, Model { id, bytes, snapshots: BTreeMap::new() });
@@ -157,20 +159,20 @@ fn a_random_history_with_merges_matches_the_model() {
         on_lun(1024 * MIB, async |env, _| {
             mkfs_as(env, seed % 4 > 0).await;
             on_two_hosts(env, async |a, b| {
-                let mut rng = Lcg(seed);
+                let mut rng = Rng::with_seed(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;
                 let bytes = vec![0; 4 * EXTENT as usize];
                 let first = Model { id, bytes, snapshots: BTreeMap::new() };
                 let mut disks = BTreeMap::from([("d".to_owned(), first)]);
                 for n in 0..150 {
-                    let v = if rng.below(3) == 0 { b } else { a };
+                    let v = if rng.u64(..3) == 0 { b } else { a };
                     step(v, &mut rng, &mut disks, n).await;
-                    if rng.below(4) == 0 {
+                    if rng.u64(..4) == 0 {
                         // Let merges advance to an arbitrary point.
-                        sleep(env, rng.below(7000)).await;
+                        sleep(env, rng.u64(..7000)).await;
                     }
-                    let v = if rng.below(3) == 0 { b } else { a };
-                    let some = rng.below(disks.len() as u64) as usize;
+                    let v = if rng.u64(..3) == 0 { b } else { a };
+                    let some = rng.usize(..disks.len());
                     let some = if n % 10 == 9 { 0..disks.len() } else { some..some + 1 };
                     let some = disks.iter().skip(some.start).take(some.len());
                     check_all(v, some, &format!("seed {seed}, step {n}")).await;

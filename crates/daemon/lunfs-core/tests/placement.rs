@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use fastrand::Rng;
 use lunfs_rules::ha::lock::{Entry, Outcome, Presence, Record};
 use lunfs_rules::ha::placement::{Machine, TURN, Workload, balance, place};
 use lunfs_rules::ha::rules::Rules;
 
-use crate::support::disks::Lcg;
 use crate::support::*;
 
 const VMS: usize = 1000;
@@ -16,11 +16,11 @@ const LAG_MAX: u64 = 3;
 const TICK: Duration = Duration::from_millis(500);
 
 fn vms() -> Vec<Workload> {
-    let mut rng = Lcg(1);
+    let mut rng = Rng::with_seed(1);
     let vm = |number| Workload {
         name: format!("vm{number}"),
-        priority: rng.below(3) as i32,
-        memory: 1 << rng.below(5),
+        priority: rng.u64(..3) as i32,
+        memory: 1 << rng.u64(..5),
         is_movable: true,
         ..Workload::default()
     };
@@ -45,11 +45,11 @@ fn waiting(all: &[Workload], machines: &[Machine]) -> Vec<Workload> {
 /// Lets all hosts take their turns until every VM runs. Returns the requests for locks.
 fn settle(machines: &mut [Machine], all: &[Workload]) -> usize {
     let mut locks: BTreeMap<String, Record> = BTreeMap::new();
-    let (mut history, mut requests, mut rng) = (vec![machines.to_vec()], 0, Lcg(2));
+    let (mut history, mut requests, mut rng) = (vec![machines.to_vec()], 0, Rng::with_seed(2));
     let mut first_seen = BTreeMap::new();
     for tick in 0..40_u32 {
         for host in 0..machines.len() {
-            let age = rng.below(LAG_MAX) as usize;
+            let age = rng.u64(..LAG_MAX) as usize;
             let mut view = history[history.len().saturating_sub(1 + age)].clone();
             view[host] = machines[host].clone();
             for placement in place(waiting(all, &view), &view, &Rules::new()) {

@@ -1,5 +1,6 @@
 //! The space of small writes and trims above a snapshot.
 
+use fastrand::Rng;
 use lunfs_core::{DiskVersion, Fallocate, FileId, Kind, Volume};
 
 use crate::support::disks::*;
@@ -51,10 +52,10 @@ async fn pieces(v: &Volume, disk: FileId) -> usize {
 #[test]
 fn scattered_writes_take_at_most_four_times_their_size() {
     above_snapshot(true, async |v, d, expected| {
-        let (mut rng, mut written) = (Lcg(1), std::collections::BTreeSet::new());
+        let (mut rng, mut written) = (Rng::with_seed(1), std::collections::BTreeSet::new());
         for round in 1..=30 {
             for _ in 0..100 {
-                let block = rng.below(BLOCKS);
+                let block = rng.u64(..BLOCKS);
                 write_block(v, d, expected, block).await;
                 written.insert(block);
             }

@@ -128,19 +128,19 @@ impl Acl {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Random;
+    use crate::testing::biased_byte;
 
     #[test]
     fn an_acl_round_trips() {
         let value = crate::samples::acl();
         assert_eq!(Acl::decode(&value.encode()), Ok(value.clone()));
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         let mut accepted = 0;
         for _ in 0..100_000 {
             let mut bytes = value.encode();
-            for _ in 0..random.below(3) {
-                let at = random.below(bytes.len());
-                bytes[at] = random.byte() & 7;
+            for _ in 0..random.usize(..3) {
+                let at = random.usize(..bytes.len());
+                bytes[at] = biased_byte(&mut random) & 7;
             }
             if let Ok(value) = Acl::decode(&bytes) {
                 assert_eq!(value.encode(), bytes);

@@ -241,7 +241,7 @@ fn first_run(bits: u64, len: u32) -> Option<u32> {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{Random, codec_tests, with, with_bytes};
+    use crate::testing::{codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(2049);
 
@@ -312,18 +312,18 @@ mod tests {
 
     #[test]
     fn run_searches_agree_with_a_linear_scan() {
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         let mut bitmap = Group::new(0, 1024).bitmap;
         let mut model = vec![false; 1024];
         model[..2].fill(true);
         for _ in 0..2000 {
-            let start = 2 + random.below(1022);
-            let len = random.below(150).min(1024 - start);
-            let used = random.below(2) == 0;
+            let start = 2 + random.usize(..1022);
+            let len = random.usize(..150).min(1024 - start);
+            let used = random.usize(..2) == 0;
             bitmap.set_run(start as u32, len as u32, used);
             model[start..start + len].fill(used);
 
-            let (len, from) = (1 + random.below(100), random.below(1024));
+            let (len, from) = (1 + random.usize(..100), random.usize(..1024));
             let expected = (from..=1024 - len.min(1024 - from))
                 .find(|at| model.get(*at..at + len).is_some_and(|run| !run.contains(&true)));
             let found = bitmap.find_run(len as u32, from as u32);

@@ -249,7 +249,7 @@ fn checked_header(structure: &[u8]) -> Result<&RawHeader, DecodeError> {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{Random, with};
+    use crate::testing::{biased_byte, with};
 
     #[test]
     fn a_header_decodes_without_knowing_the_kind() {
@@ -288,9 +288,10 @@ mod tests {
 
     #[test]
     fn peeking_at_random_bytes_never_panics() {
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..10_000 {
-            let mut bytes: Vec<u8> = (0..random.below(700)).map(|_| random.byte()).collect();
+            let mut bytes: Vec<u8> =
+                (0..random.usize(..700)).map(|_| biased_byte(&mut random)).collect();
             for (byte, source) in bytes.iter_mut().zip(MAGIC) {
                 *byte = source;
             }

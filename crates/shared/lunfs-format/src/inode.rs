@@ -414,7 +414,7 @@ impl EntryValue {
 mod tests {
     use super::*;
     use crate::samples::{self, VOLUME};
-    use crate::testing::{Random, codec_tests, with, with_bytes};
+    use crate::testing::{biased_byte, codec_tests, with, with_bytes};
 
     const AT_BLOCK: BlockNo = BlockNo(2051);
 
@@ -546,9 +546,9 @@ mod tests {
         assert_eq!(EntryValue::decode(&value.encode()), Ok(value));
         assert_eq!(EntryValue::decode(&[1; 16]), Err(DecodeError::BadLength));
         assert_eq!(EntryValue::decode(&[1; 18]), Err(DecodeError::BadLength));
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..10_000 {
-            let bytes: [u8; 17] = std::array::from_fn(|_| random.byte());
+            let bytes: [u8; 17] = std::array::from_fn(|_| biased_byte(&mut random));
             if let Ok(value) = EntryValue::decode(&bytes) {
                 assert_eq!(value.encode(), bytes);
             }

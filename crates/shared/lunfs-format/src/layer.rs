@@ -150,16 +150,16 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Random;
+    use crate::testing::biased_byte;
 
     #[test]
     fn a_snapshot_round_trips() {
         let value = crate::samples::snapshot();
         assert_eq!(Snapshot::decode(&value.encode()), Ok(value));
         assert_eq!(Snapshot::decode(&[1; 51]), Err(DecodeError::BadLength));
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..10_000 {
-            let bytes: [u8; 52] = std::array::from_fn(|_| random.byte());
+            let bytes: [u8; 52] = std::array::from_fn(|_| biased_byte(&mut random));
             if let Ok(value) = Snapshot::decode(&bytes) {
                 assert_eq!(value.encode(), bytes);
             }

@@ -226,7 +226,7 @@ fn ensure_clear(bits: u64, index: usize) -> Result<(), DecodeError> {
 mod tests {
     use super::*;
     use crate::samples;
-    use crate::testing::Random;
+    use crate::testing::biased_byte;
 
     fn words(entry: &MapEntry) -> Vec<u64> {
         entry.encode().as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect()
@@ -297,10 +297,10 @@ mod tests {
 
     #[test]
     fn a_changed_byte_is_refused_or_encodes_to_the_same_bytes() {
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..100_000 {
             let mut bytes = samples::map_entry_with_subextents().encode();
-            bytes[usize::from(random.byte()) % 32] = random.byte();
+            bytes[usize::from(biased_byte(&mut random)) % 32] = biased_byte(&mut random);
             if let Ok(entry) = MapEntry::decode(&bytes) {
                 assert_eq!(entry.encode(), bytes);
             }

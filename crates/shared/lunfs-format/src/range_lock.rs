@@ -169,19 +169,19 @@ impl RangeLock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Random;
+    use crate::testing::biased_byte;
 
     #[test]
     fn a_range_lock_round_trips() {
         let value = crate::samples::range_lock();
         assert_eq!(RangeLock::decode(&value.encode()), Ok(value));
         assert_eq!(RangeLock::decode(&[1; 50]), Err(DecodeError::BadLength));
-        let mut random = Random::new();
+        let mut random = fastrand::Rng::with_seed(1);
         let mut accepted = 0;
         for _ in 0..100_000 {
             let mut bytes = value.encode();
-            for _ in 0..random.below(4) {
-                bytes[random.below(51)] = random.byte();
+            for _ in 0..random.usize(..4) {
+                bytes[random.usize(..51)] = biased_byte(&mut random);
             }
             if let Ok(value) = RangeLock::decode(&bytes) {
                 assert_eq!(value.encode(), bytes);

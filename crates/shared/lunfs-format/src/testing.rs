@@ -1,37 +1,19 @@
 //! Corruption tests shared by all structures.
 
+use fastrand::Rng;
+
 use crate::checksum::seal;
 use crate::schema::Layout;
 
 /// Size of the header, which random corruption skips.
 pub(crate) const HEADER: usize = 64;
 
-/// A deterministic RNG.
-pub(crate) struct Random(u64);
-
-impl Random {
-    pub(crate) fn new() -> Random {
-        Random(0x9e37_79b9_7f4a_7c15)
-    }
-
-    pub(crate) fn number(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    pub(crate) fn below(&mut self, end: usize) -> usize {
-        (self.number() >> 11) as usize % end
-    }
-
-    /// A random byte, biased towards the small values of counts and kinds.
-    pub(crate) fn byte(&mut self) -> u8 {
-        match self.below(3) {
-            0 => 0,
-            1 => self.below(9) as u8,
-            _ => self.number() as u8,
-        }
+/// A random byte, biased towards the small values of counts and kinds.
+pub(crate) fn biased_byte(random: &mut Rng) -> u8 {
+    match random.u8(..3) {
+        0 => 0,
+        1 => random.u8(..9),
+        _ => random.u8(..),
     }
 }
 
@@ -53,21 +35,21 @@ pub(crate) fn with_bytes(bytes: &[u8], offset: usize, other: &[u8]) -> Vec<u8> {
 
 /// A copy of `sample` with its whole payload or a few bytes randomised. The checksum is valid, so
 /// decoding reaches the field checks.
-pub(crate) fn damaged(sample: &[u8], layout: &Layout, random: &mut Random) -> Vec<u8> {
+pub(crate) fn damaged(sample: &[u8], layout: &Layout, random: &mut Rng) -> Vec<u8> {
     let mut bytes = sample.to_vec();
-    if random.below(4) == 0 {
+    if random.usize(..4) == 0 {
         for byte in &mut bytes[HEADER..] {
-            *byte = random.byte();
+            *byte = biased_byte(random);
         }
         for field in layout.fields.iter().filter(|field| field.reserved) {
             bytes[field.offset..field.offset + field.size].fill(0);
         }
     } else {
         // Most fields are near the start.
-        let end = [HEADER + 64, HEADER + 256, bytes.len()][random.below(3)];
-        for _ in 0..=random.below(4) {
-            let at = HEADER + random.below(end - HEADER);
-            bytes[at] = random.byte();
+        let end = [HEADER + 64, HEADER + 256, bytes.len()][random.usize(..3)];
+        for _ in 0..=random.usize(..4) {
+            let at = HEADER + random.usize(..end - HEADER);
+            bytes[at] = biased_byte(random);
         }
     }
     seal(&mut bytes);
@@ -152,7 +134,7 @@ macro_rules! codec_tests {
 
         #[test]
         fn accepted_input_encodes_to_the_same_bytes() {
-            let mut random = crate::testing::Random::new();
+            let mut random = fastrand::Rng::with_seed(1);
             let mut accepted = 0;
             for _ in 0..4000 {
                 for bytes in encoded() {

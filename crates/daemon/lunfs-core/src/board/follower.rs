@@ -191,24 +191,22 @@ mod tests {
     #[test]
     fn no_order_of_events_hides_a_change_from_a_follower_that_is_not_blind() {
         for seed in 1..=24_u64 {
-            let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            let mut roll = |below: u64| {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                (state >> 33) % below
-            };
+            let mut random = fastrand::Rng::with_seed(seed);
             let (mut slots, mut follower) = (vec![unused(); 3], Follower::default());
             let mut unread = BTreeSet::new();
             for _ in 0..200 {
-                let slot = &mut slots[roll(3) as usize];
-                match (roll(10), slot.now.is_active) {
-                    (0..=5, false) => slot.join(roll(8) == 0),
+                let slot = &mut slots[random.usize(..3)];
+                match (random.u64(..10), slot.now.is_active) {
+                    (0..=5, false) => slot.join(random.u64(..8) == 0),
                     (0..=4, true) => {
-                        let groups = (0..=roll(60)).map(|_| roll(GROUPS) as u32).collect();
+                        let groups =
+                            (0..=random.u64(..60)).map(|_| random.u64(..GROUPS) as u32).collect();
                         slot.change(&groups);
                         unread.extend(groups);
                     }
                     (5, true) => {
-                        slot.entry = slot.entry.take().filter(|_| slot.is_older || roll(8) > 0);
+                        slot.entry =
+                            slot.entry.take().filter(|_| slot.is_older || random.u64(..8) > 0);
                         slot.end();
                     }
                     _ => {

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use lunfs_check::{Options, RepairOptions, Report, Severity, check, repair};
 use lunfs_core::Kind;
 use lunfs_format::{BlockNo, SlotNo};
-use lunfs_testkit::{Fault, MemoryLun, XorShift};
+use lunfs_testkit::{Fault, MemoryLun};
 use sample::Sample;
 use support::block_on;
 
@@ -133,25 +133,9 @@ fn any_flipped_byte_of_metadata_is_found_and_nothing_panics() {
     assert!(offline(&sample.lun).is_clean());
 }
 
-struct Random(XorShift);
-
-impl Random {
-    fn below(&mut self, end: usize) -> usize {
-        self.0.below(end as u64) as usize
-    }
-
-    fn of<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.below(all.len())]
-    }
-
-    fn byte(&mut self, end: usize) -> u8 {
-        u8::try_from(self.below(end)).expect("fits")
-    }
-}
-
 #[test]
 fn random_damage_causes_no_panic_or_hang() {
-    let mut random = Random(XorShift::new(0x9e37_79b9_7f4a_7c15));
+    let mut random = fastrand::Rng::with_seed(1);
     let sample = Sample::new();
     let metadata = sample.metadata();
     let addresses: Vec<u64> =
@@ -159,17 +143,18 @@ fn random_damage_causes_no_panic_or_hang() {
     let mut noticed = 0;
     for _ in 0..150 {
         let mut before = Vec::new();
-        for _ in 0..=random.below(3) {
-            let at = random.of(&metadata);
+        for _ in 0..=random.usize(..3) {
+            let at = metadata[random.usize(..metadata.len())];
             let mut bytes = sample.block(at);
             before.push((at, bytes.clone()));
             // Small numbers and addresses of other structures reach more code than noise.
-            let area = random.of(&[64, 256, 1000]);
-            let offset = 64 + random.below(area);
-            match random.below(3) {
-                0 => bytes[offset] = random.byte(256),
-                1 => bytes[offset] = random.byte(9),
-                _ => bytes[offset..][..8].copy_from_slice(&random.of(&addresses).to_le_bytes()),
+            let area = [64, 256, 1000][random.usize(..3)];
+            let offset = 64 + random.usize(..area);
+            match random.usize(..3) {
+                0 => bytes[offset] = random.u8(..),
+                1 => bytes[offset] = random.u8(..9),
+                _ => bytes[offset..][..8]
+                    .copy_from_slice(&addresses[random.usize(..addresses.len())].to_le_bytes()),
             }
             support::seal(&mut bytes);
             sample.put(at, &bytes);

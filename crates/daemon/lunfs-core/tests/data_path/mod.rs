@@ -10,7 +10,9 @@ mod pipelining;
 use std::ops::Range;
 use std::rc::Rc;
 
-use crate::support::disks::{BLOCK_SIZE as B, EXTENT as E, Lcg, MIB, bytes, disk, put, resize};
+use fastrand::Rng;
+
+use crate::support::disks::{BLOCK_SIZE as B, EXTENT as E, MIB, bytes, disk, put, resize};
 use crate::support::*;
 use FileOp::*;
 use futures_util::future::{Either, join, select};
@@ -196,32 +198,32 @@ fn commit_each_extent(v: &Volume, pending: usize) {
 }
 
 /// A range whose ends lie at or near one of the first `reach` boundaries.
-fn boundary_range(rng: &mut Lcg, reach: u64) -> (u64, u64) {
+fn boundary_range(rng: &mut Rng, reach: u64) -> (u64, u64) {
     let boundaries = [0, 2048, B, 2 * B, 3 * B, 5 * B, 32 * B, E - B, E, E + B, E + 3 * B, 2 * E];
     let [a, b] = [(); 2].map(|()| {
-        let offset = [0, 0, 0, 0, 1, -1, 512, -512][rng.below(8) as usize];
-        boundaries[rng.below(reach) as usize].saturating_add_signed(offset)
+        let offset = [0, 0, 0, 0, 1, -1, 512, -512][rng.usize(..8)];
+        boundaries[rng.u64(..reach) as usize].saturating_add_signed(offset)
     });
     (a.min(b), a.max(b) + u64::from(a == b))
 }
 
 fn random_histories(setup: &[FileOp]) {
     on_host(256 * MIB, async |env, lun, v| {
-        let rng = &mut Lcg(1);
+        let rng = &mut Rng::with_seed(1);
         for round in 0..40 {
             let (id, mut model) = (create(env, v, setup).await, Vec::new());
             let mut history = Vec::new();
             for salt in 1..24 {
                 let reach = (2 + round % 8 + u64::from(salt) / 3).min(12);
                 let (from, to) = boundary_range(rng, reach);
-                let step = match rng.below(16) {
+                let step = match rng.u64(..16) {
                     0..=3 => Write(from, to),
                     4 => Direct(from, to),
                     5 => Append(to % 5000),
-                    6 | 7 => Resize(to - rng.below(2)),
+                    6 | 7 => Resize(to - rng.u64(..2)),
                     8 | 9 => Punch(from, to),
                     10 => Zero(from, to),
-                    11 => [Allocate, Reserve][rng.below(2) as usize](from, to),
+                    11 => [Allocate, Reserve][rng.usize(..2)](from, to),
                     12 => Fsync,
                     _ => setup.first().copied().unwrap_or(Write(to, to + B)),
                 };

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use fastrand::Rng;
 use futures_util::future::join_all;
 
 use super::*;
@@ -111,8 +112,8 @@ async fn write_and_crash(
     id: FileId,
     seed: u64,
 ) -> Vec<(Image, Vec<u64>)> {
-    let rng = RefCell::new(Lcg(seed));
-    let below = |end| rng.borrow_mut().below(end);
+    let rng = RefCell::new(Rng::with_seed(seed));
+    let below = |end| rng.borrow_mut().u64(..end);
     let (written, crashes, writers) = (RefCell::new(Vec::new()), RefCell::default(), Cell::new(4));
     let write = async || {
         for _ in 0..24 {

@@ -9,7 +9,6 @@ use lunfs_format::{BLOCK, BlockNo, INIT_LIMIT_LOCK, RENAME_LOCK, SlotNo, Tree, k
 
 use super::sample::{Journals, Sample};
 use super::view::View;
-use crate::support::disks::Lcg;
 use crate::support::*;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -22,6 +21,18 @@ pub enum Harm {
 }
 
 const HARMS: [Harm; 5] = [Harm::Zeroed, Harm::Torn, Harm::Stale, Harm::Misdirected, Harm::Flipped];
+
+/// A linear congruential generator. The cases of the repair depend on its exact sequence: it
+/// selects the older version of a block that [`Harm::Stale`] brings back.
+pub struct Lcg(pub u64);
+
+impl Lcg {
+    /// The next number below `end`.
+    pub fn below(&mut self, end: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
+        (self.0 >> 33) % end
+    }
+}
 
 impl Sample {
     /// Returns whether the block has changed.

@@ -8,6 +8,7 @@ use lunfs_check::{Lost, Plan, RepairOptions};
 use lunfs_core::{FileId, Identity, Result, Volume, read_superblock};
 use lunfs_format::{BLOCK, BlockNo, Heartbeat, Sizes, SlotNo, Superblock, VolumeId};
 
+use super::harm::Lcg;
 use super::sample::create;
 use super::view::stamp;
 use crate::support::disks::*;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use fastrand::Rng;
 use lunfs_core::{DiskStatus, DiskVersion, Figures, FileId, SetAttr, Volume};
 
 use super::file;
@@ -57,30 +58,19 @@ pub struct Model {
     pub snapshots: BTreeMap<String, Vec<u8>>,
 }
 
-/// A seeded linear congruential generator.
-pub struct Lcg(pub u64);
-
-impl Lcg {
-    /// The next number below `end`.
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
-        (self.0 >> 33) % end
-    }
-
-    /// An offset and a length, often aligned to blocks or extents.
-    pub fn range(&mut self, size: u64) -> (u64, u64) {
-        let unit = [1, 512, BLOCK_SIZE, EXTENT][self.below(4) as usize];
-        let at = (self.below(size + 1) / unit * unit).min(size);
-        let most = [100, BLOCK_SIZE, 3 * BLOCK_SIZE, 2 * EXTENT][self.below(4) as usize];
-        let len = 1 + self.below(most);
-        let len = if self.below(2) == 0 { len.next_multiple_of(unit) } else { len };
-        (at, len.min(size - at))
-    }
+/// An offset and a length, often aligned to blocks or extents.
+pub fn random_range(rng: &mut Rng, size: u64) -> (u64, u64) {
+    let unit = [1, 512, BLOCK_SIZE, EXTENT][rng.usize(..4)];
+    let at = (rng.u64(..size + 1) / unit * unit).min(size);
+    let most = [100, BLOCK_SIZE, 3 * BLOCK_SIZE, 2 * EXTENT][rng.usize(..4)];
+    let len = 1 + rng.u64(..most);
+    let len = if rng.u64(..2) == 0 { len.next_multiple_of(unit) } else { len };
+    (at, len.min(size - at))
 }
 
 /// Rolls a disk back to a random snapshot.
-pub async fn roll_back(v: &Volume, rng: &mut Lcg, model: &mut Model) {
-    let some = rng.below(model.snapshots.len().max(1) as u64) as usize;
+pub async fn roll_back(v: &Volume, rng: &mut Rng, model: &mut Model) {
+    let some = rng.usize(..model.snapshots.len().max(1));
     if let Some((snapshot, bytes)) = model.snapshots.iter().nth(some) {
         v.disks.rollback(model.id, snapshot.as_bytes()).await.expect("rollback");
         model.bytes.clone_from(bytes);

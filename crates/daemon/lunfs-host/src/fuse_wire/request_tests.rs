@@ -93,15 +93,11 @@ fn variable_length_arguments_are_decoded() {
 
 #[test]
 fn decoding_arbitrary_bytes_never_panics() {
-    let mut seed = 1u64;
-    let mut next = move || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 33) as u8
-    };
+    let mut rng = fastrand::Rng::with_seed(1);
     for opcode in 0..64 {
         assert_eq!(Request::decode(&encoded(opcode, &[])[..39]), None);
         for len in 0..130 {
-            let arguments: Vec<u8> = (0..len).map(|_| next() & next()).collect();
+            let arguments: Vec<u8> = (0..len).map(|_| rng.u8(..) & rng.u8(..)).collect();
             Request::decode(&encoded(opcode, &arguments)).unwrap();
         }
     }

@@ -125,32 +125,23 @@ impl Model {
     }
 }
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
-        (self.0 >> 33) % end
-    }
-}
-
 #[test]
 fn random_operations_match_the_per_byte_model() {
-    let mut random = Random(7);
+    let mut random = fastrand::Rng::with_seed(7);
     let mut coverage = [0u32; 6];
     for _ in 0..400 {
         let (mut table, mut model) = (RangeLocks::default(), Model::default());
         for _ in 0..80 {
-            let (a, b) = (random.below(BYTES as u64), random.below(BYTES as u64));
+            let (a, b) = (random.u64(..BYTES as u64), random.u64(..BYTES as u64));
             let end = |byte: u64| if byte == BYTES as u64 - 1 { LOCK_LAST } else { byte };
-            let mode = if random.below(2) == 0 { RangeMode::Read } else { RangeMode::Write };
-            let owner = lock_owner(random.below(2) as u32, random.below(3));
-            let call = if random.below(5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
+            let mode = if random.u64(..2) == 0 { RangeMode::Read } else { RangeMode::Write };
+            let owner = lock_owner(random.u32(..2), random.u64(..3));
+            let call = if random.u64(..5) == 0 { LockCall::Flock } else { LockCall::Fcntl };
             let range =
                 if call == LockCall::Flock { (0, LOCK_LAST) } else { (a.min(b), end(a.max(b))) };
-            let handle = random.below(3);
+            let handle = random.u64(..3);
             let request = RangeLock { call, handle, ..request(owner, range.0, range.1, mode) };
-            let op = random.below(10);
+            let op = random.u64(..10);
             match op {
                 0..5 => {
                     if call == LockCall::Flock {
@@ -166,7 +157,7 @@ fn random_operations_match_the_per_byte_model() {
                         table.lock(&request);
                         model.set(&request, Some(mode));
                         coverage[0] += 1;
-                    } else if random.below(2) == 0 {
+                    } else if random.u64(..2) == 0 {
                         model.waiting.push((table.queue(&request), request));
                         coverage[1] += 1;
                     }
@@ -176,7 +167,7 @@ fn random_operations_match_the_per_byte_model() {
                     model.set(&request, None);
                 }
                 8 => {
-                    let closed = match random.below(2) {
+                    let closed = match random.u64(..2) {
                         0 => ClosedOwner::Process(owner.id),
                         _ => ClosedOwner::Handle(handle),
                     };
@@ -184,12 +175,12 @@ fn random_operations_match_the_per_byte_model() {
                     model.close(owner.host, closed);
                 }
                 _ => {
-                    let pick = random.below(4) as usize;
+                    let pick = random.usize(..4);
                     let waiting = model.waiting.iter().map(|(number, _)| *number);
                     let all: Vec<u64> = waiting.chain(model.granted.keys().copied()).collect();
                     let Some(number) = all.get(pick).copied() else { continue };
                     match model.granted.remove(&number) {
-                        Some(request) if random.below(3) > 0 => {
+                        Some(request) if random.u64(..3) > 0 => {
                             assert!(table.accept_granted(number));
                             model.set(&request, Some(request.mode));
                             coverage[2] += 1;

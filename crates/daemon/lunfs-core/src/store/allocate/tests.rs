@@ -20,25 +20,21 @@ fn one_group() -> Allocator {
 fn small_runs_do_not_fragment_extents() {
     let mut alloc = one_group();
     let mut allocated: Vec<(u32, u32)> = Vec::new();
-    let (mut rng, mut tried, mut refused) = (0x9E37_79B9_7F4A_7C15_u64, 0, 0);
-    let mut roll = |below: u32| {
-        rng ^= rng << 13;
-        rng ^= rng >> 7;
-        rng ^= rng << 17;
-        (rng % u64::from(below)) as u32
-    };
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut tried = 0;
+    let mut refused = 0;
     for _ in 0..200_000 {
         let used = BLOCKS - alloc.free_seen().free as u32;
         if used < BLOCKS / 5 * 4 {
-            let large = roll(8) == 0;
-            let len = if large { 64 } else { 1 + roll(8) };
+            let large = random.u32(..8) == 0;
+            let len = if large { 64 } else { 1 + random.u32(..8) };
             tried += u32::from(large);
             match alloc.take(0, RunRequest { len, headroom: Headroom::NONE }) {
                 Some(start) => allocated.push((start, len)),
                 None => refused += u32::from(large),
             }
         } else {
-            let (start, len) = allocated.swap_remove(roll(allocated.len() as u32) as usize);
+            let (start, len) = allocated.swap_remove(random.usize(..allocated.len()));
             let first = alloc.geometry.group_start(0);
             alloc.unreserve(first.plus(u64::from(start)), u64::from(len));
         }

@@ -8,33 +8,15 @@ use std::future::Future;
 
 use futures_util::FutureExt;
 
+use fastrand::Rng;
+
 use super::*;
 use crate::error::{Error, Kind};
 
 const INLINE_MAX: usize = 3800;
 
-/// xorshift64*.
-struct Random(u64);
-
-impl Random {
-    fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11
-    }
-
-    fn below(&mut self, end: usize) -> usize {
-        usize::try_from(self.next()).unwrap() % end
-    }
-
-    fn bytes(&mut self, len: usize) -> EntryBytes {
-        (0..len).map(|_| self.next().to_le_bytes()[0]).collect()
-    }
+fn random_bytes(random: &mut Rng, len: usize) -> EntryBytes {
+    (0..len).map(|_| random.u8(..)).collect()
 }
 
 /// An in-memory store that injects faults and checks how it is used.
@@ -265,34 +247,34 @@ const KEYS: [Keys; 6] =
     [Keys::Rising, Keys::Falling, Keys::Numbers, Keys::Names, Keys::Long, Keys::Tiny];
 const VALUES: [Values; 3] = [Values::Small, Values::Big, Values::Mixed];
 
-fn key(kind: Keys, step: usize, random: &mut Random) -> EntryBytes {
+fn key(kind: Keys, step: usize, random: &mut Rng) -> EntryBytes {
     let step = step as u64;
     match kind {
         Keys::Rising => own(step.to_be_bytes()),
         Keys::Falling => own((u64::MAX / 2 - step).to_be_bytes()),
-        Keys::Numbers => own((random.next() % 1000).to_be_bytes()),
-        Keys::Names => name(random.next() % 2000),
+        Keys::Numbers => own(random.u64(..1000).to_be_bytes()),
+        Keys::Names => name(random.u64(..2000)),
         Keys::Long => {
             // Differ only at the end, so that separators are as long as keys.
-            let mut key = vec![7; 590 + random.below(7)];
-            key.extend_from_slice(&(random.next() % 400).to_be_bytes()[5..]);
+            let mut key = vec![7; 590 + random.usize(..7)];
+            key.extend_from_slice(&random.u64(..400).to_be_bytes()[5..]);
             key.into()
         }
         Keys::Tiny => {
-            let len = random.below(3);
-            random.bytes(len)
+            let len = random.usize(..3);
+            random_bytes(random, len)
         }
     }
 }
 
-fn value(kind: Values, random: &mut Random) -> EntryBytes {
+fn value(kind: Values, random: &mut Rng) -> EntryBytes {
     let len = match kind {
-        Values::Small => random.below(20),
-        Values::Big => 900 + random.below(201),
-        Values::Mixed if random.below(4) == 0 => random.below(1101),
-        Values::Mixed => random.below(40),
+        Values::Small => random.usize(..20),
+        Values::Big => 900 + random.usize(..201),
+        Values::Mixed if random.usize(..4) == 0 => random.usize(..1101),
+        Values::Mixed => random.usize(..40),
     };
-    random.bytes(len)
+    random_bytes(random, len)
 }
 
 /// A key like a directory's: a hash, then the name.
@@ -304,20 +286,20 @@ fn name(number: u64) -> EntryBytes {
 
 /// One run of changes: grows for a while, shrinks for a while, empties at the end.
 fn run(keys: Keys, values: Values, seed: u64, steps: usize) {
-    let mut random = Random::new(seed);
-    let inline_max = [0, 200, INLINE_MAX][random.below(3)];
+    let mut random = Rng::with_seed(seed);
+    let inline_max = [0, 200, INLINE_MAX][random.usize(..3)];
     let mut fixture = Fixture::new(inline_max);
     let mut is_growing = true;
     for step in 0..steps {
-        if random.below(steps / 4) == 0 {
+        if random.usize(..steps / 4) == 0 {
             is_growing = !is_growing;
         }
         let mut key = key(keys, step, &mut random);
-        if random.below(10) < if is_growing { 8 } else { 2 } {
+        if random.usize(..10) < if is_growing { 8 } else { 2 } {
             fixture.insert(&key, &value(values, &mut random));
         } else {
             // Mostly a key that exists.
-            if random.below(8) > 0 {
+            if random.usize(..8) > 0 {
                 let next = fixture.model.range(key.clone()..).next();
                 let present = next.or_else(|| fixture.model.last_key_value());
                 key = present.map_or(key, |(key, _)| key.clone());
@@ -328,14 +310,14 @@ fn run(keys: Keys, values: Values, seed: u64, steps: usize) {
             fixture.check();
         }
         if step % 8 == 0 {
-            fixture.check_reads(&key, random.below(200));
-            let end = random.below(key.len() + 1);
-            fixture.check_reads(&key[..end], random.below(20));
+            fixture.check_reads(&key, random.usize(..200));
+            let end = random.usize(..key.len() + 1);
+            fixture.check_reads(&key[..end], random.usize(..20));
         }
     }
     fixture.check();
     while !fixture.model.is_empty() {
-        let index = random.below(fixture.model.len());
+        let index = random.usize(..fixture.model.len());
         let key = fixture.model.keys().nth(index).unwrap().clone();
         fixture.remove(&key);
         if fixture.model.len().is_multiple_of(32) {
@@ -523,12 +505,12 @@ fn separators_are_minimal() {
 #[test]
 fn the_longest_entries_fit() {
     for seed in 0..20 {
-        let mut random = Random::new(seed);
+        let mut random = Rng::with_seed(seed);
         let mut fixture = Fixture::new(INLINE_MAX);
         for _ in 0..60 {
             let mut key = vec![9; 599];
-            key.push(random.next().to_le_bytes()[0]);
-            let len = if random.below(2) == 0 { ENTRY_MAX - 604 } else { random.below(30) };
+            key.push(random.u8(..));
+            let len = if random.usize(..2) == 0 { ENTRY_MAX - 604 } else { random.usize(..30) };
             fixture.insert(&key, &vec![1; len]);
             fixture.check();
         }
@@ -552,13 +534,13 @@ fn a_key_too_long_to_separate_is_refused() {
 #[test]
 fn a_change_that_fails_changes_nothing() {
     for seed in 0..12 {
-        let mut random = Random::new(seed);
-        let keys = [Keys::Long, Keys::Names, Keys::Falling][random.below(3)];
-        let mut fixture = Fixture::new([0, INLINE_MAX][random.below(2)]);
+        let mut random = Rng::with_seed(seed);
+        let keys = [Keys::Long, Keys::Names, Keys::Falling][random.usize(..3)];
+        let mut fixture = Fixture::new([0, INLINE_MAX][random.usize(..2)]);
         for step in 0..250 {
             let key = key(keys, step, &mut random);
             let value = value(Values::Mixed, &mut random);
-            let is_removal = random.below(10) < if step < 150 { 1 } else { 9 };
+            let is_removal = random.usize(..10) < if step < 150 { 1 } else { 9 };
             let key = match fixture.model.range(key.clone()..).next() {
                 Some((present, _)) if is_removal => present.clone(),
                 _ => key,
@@ -816,7 +798,7 @@ fn a_walk_of_a_tree_that_shares_nodes_ends() {
 }
 
 /// Runs every operation on a possibly corrupt tree.
-fn exercise(store: &mut MemoryStore, tree: &mut Tree, keys: &[EntryBytes], random: &mut Random) {
+fn exercise(store: &mut MemoryStore, tree: &mut Tree, keys: &[EntryBytes], random: &mut Rng) {
     store.is_garbage = true;
     for key in keys {
         let _ = now(get(store, tree, key));
@@ -826,8 +808,8 @@ fn exercise(store: &mut MemoryStore, tree: &mut Tree, keys: &[EntryBytes], rando
         let _ = now(blocks(store, tree));
         for _ in 0..3 {
             let value = value(Values::Mixed, random);
-            let _ = now(insert(store, tree, [0, 500][random.below(2)], key, &value));
-            let _ = now(remove(store, tree, [0, 500][random.below(2)], key));
+            let _ = now(insert(store, tree, [0, 500][random.usize(..2)], key, &value));
+            let _ = now(remove(store, tree, [0, 500][random.usize(..2)], key));
         }
     }
 }
@@ -835,8 +817,8 @@ fn exercise(store: &mut MemoryStore, tree: &mut Tree, keys: &[EntryBytes], rando
 #[test]
 fn damaged_trees_never_panic() {
     for seed in 0..400 {
-        let mut random = Random::new(seed);
-        let kind = [Keys::Long, Keys::Names, Keys::Tiny][random.below(3)];
+        let mut random = Rng::with_seed(seed);
+        let kind = [Keys::Long, Keys::Names, Keys::Tiny][random.usize(..3)];
         let mut fixture = Fixture::new(0);
         for step in 0..150 {
             let key = key(kind, step, &mut random);
@@ -845,39 +827,39 @@ fn damaged_trees_never_panic() {
         let mut keys: Vec<EntryBytes> = fixture.model.keys().step_by(7).cloned().collect();
         keys.push(EntryBytes::new());
         let blocks: Vec<u64> = fixture.store.nodes.keys().copied().collect();
-        for _ in 0..=random.below(4) {
-            let at = blocks[random.below(blocks.len())];
-            let other = blocks[random.below(blocks.len())];
+        for _ in 0..=random.usize(..4) {
+            let at = blocks[random.usize(..blocks.len())];
+            let other = blocks[random.usize(..blocks.len())];
             damage(&mut fixture.store, at, other, &mut random);
         }
         exercise(&mut fixture.store, &mut fixture.tree, &keys, &mut random);
     }
 }
 
-fn damage(store: &mut MemoryStore, at: u64, other: u64, random: &mut Random) {
+fn damage(store: &mut MemoryStore, at: u64, other: u64, random: &mut Rng) {
     let donor = store.nodes[&other].clone();
     let node = Rc::make_mut(store.nodes.get_mut(&at).unwrap());
     let count = node.entries.len().max(1);
-    let (a, b) = (random.below(count), random.below(count));
-    match random.below(9) {
-        0 => node.level = u16::try_from(random.below(14)).unwrap(),
+    let (a, b) = (random.usize(..count), random.usize(..count));
+    match random.usize(..9) {
+        0 => node.level = u16::try_from(random.usize(..14)).unwrap(),
         1 => node.entries.clear(),
         2 => node.entries.truncate(1),
         3 if !node.entries.is_empty() => node.entries.swap(a, b),
         4 => node.entries.iter_mut().for_each(|(_, value)| *value = own(other.to_le_bytes())),
         5 if !node.entries.is_empty() => node.entries[a].1 = own(other.to_le_bytes()),
         6 if !node.entries.is_empty() => {
-            let len = random.below(8);
-            node.entries[a].0 = random.bytes(len);
+            let len = random.usize(..8);
+            node.entries[a].0 = random_bytes(random, len);
         }
-        7 if !node.entries.is_empty() => node.entries[a].1 = random.bytes(2000),
+        7 if !node.entries.is_empty() => node.entries[a].1 = random_bytes(random, 2000),
         _ => *node = (*donor).clone(),
     }
 }
 
 /// A store that returns a random node for every read.
 struct Noise {
-    random: RefCell<Random>,
+    random: RefCell<Rng>,
 }
 
 impl NodeStore for Noise {
@@ -885,22 +867,22 @@ impl NodeStore for Noise {
         let random = &mut *self.random.borrow_mut();
         // The address encodes the expected level; otherwise no path would get deep.
         let level = u16::try_from(at.0 % 16).unwrap();
-        let count = 1 + random.below(5);
+        let count = 1 + random.usize(..5);
         let mut keys: Vec<EntryBytes> = (0..count)
             .map(|_| {
-                let len = random.below(10);
-                random.bytes(len)
+                let len = random.usize(..10);
+                random_bytes(random, len)
             })
             .collect();
         keys.sort();
         if level > 0 {
             keys[0] = EntryBytes::new();
         }
-        if random.below(2) == 0 {
+        if random.usize(..2) == 0 {
             keys.truncate(1);
         }
         let below = own(u64::from(level).wrapping_sub(1).to_le_bytes());
-        let level = if random.below(30) == 0 { level + 1 } else { level };
+        let level = if random.usize(..30) == 0 { level + 1 } else { level };
         let node = Node { level, entries: keys.into_iter().map(|k| (k, below.clone())).collect() };
         check_node(at, &node).map(|()| Rc::new(node))
     }
@@ -912,7 +894,7 @@ impl NodeStoreMut for Noise {
     }
 
     async fn allocate(&mut self) -> Result<BlockNo> {
-        Ok(BlockNo(self.random.get_mut().next() % 16))
+        Ok(BlockNo(self.random.get_mut().u64(..16)))
     }
 
     fn free(&mut self, _: BlockNo) {}
@@ -921,11 +903,11 @@ impl NodeStoreMut for Noise {
 #[test]
 fn noise_never_panics() {
     for seed in 0..3000 {
-        let mut random = Random::new(seed);
-        let mut store = Noise { random: RefCell::new(Random::new(seed + 10_000)) };
-        let root = Tree::Root(BlockNo(random.next() % 16));
-        let len = random.below(4);
-        let key = random.bytes(len);
+        let mut random = Rng::with_seed(seed);
+        let mut store = Noise { random: RefCell::new(Rng::with_seed(seed + 10_000)) };
+        let root = Tree::Root(BlockNo(random.u64(..16)));
+        let len = random.usize(..4);
+        let key = random_bytes(&mut random, len);
         let _ = now(get(&store, &root, &key));
         let _ = now(scan(&store, &root, Bound::Excluded(&key), 1000));
         let _ = now(last(&store, &root, Some(&key)));

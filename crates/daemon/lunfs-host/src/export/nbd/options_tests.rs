@@ -173,19 +173,13 @@ fn malformed_options_are_invalid() {
 /// Any input gets complete replies, and transmission starts only on request.
 #[test]
 fn random_options_get_well_formed_replies() {
-    let mut rng = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = move || {
-        rng ^= rng << 13;
-        rng ^= rng >> 7;
-        rng ^= rng << 17;
-        rng
-    };
+    let mut rng = fastrand::Rng::with_seed(1);
     for _ in 0..100_000 {
-        let option = u32::try_from(next() % 13).unwrap();
-        let len = usize::try_from(next() % 40).unwrap();
+        let option = rng.u32(..13);
+        let len = rng.usize(..40);
         // Small numbers, so that counts and lengths are often nearly right.
-        let data: Vec<u8> = (0..len).map(|_| (next() % 97 % 9) as u8).collect();
-        let mut negotiated = Negotiated { structured: next() % 2 == 0, ..Negotiated::default() };
+        let data: Vec<u8> = (0..len).map(|_| rng.u8(..9)).collect();
+        let mut negotiated = Negotiated { structured: rng.bool(), ..Negotiated::default() };
         let step = respond(option, &data, &OFFER, &mut negotiated);
         let begins = matches!(step, OptionReply::Transmit(_));
         // `EXPORT_NAME` has no option replies.

@@ -66,18 +66,6 @@ fn describe(file: &File, index: u64, at: u64, len: u32, flags: u16, next: u16) {
     file.write_all_at(&bytes, 16 * index).unwrap();
 }
 
-/// A deterministic xorshift generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % end
-    }
-}
-
 #[test]
 fn truncated_memory_is_an_error_not_a_crash() {
     let (memory, file) = shared();
@@ -295,20 +283,20 @@ fn read_data_fills_the_buffers_up_to_the_status_byte() {
 #[test]
 fn random_descriptors_yield_an_error_or_a_request() {
     let (memory, file) = shared();
-    let mut rng = Rng(7);
+    let mut rng = fastrand::Rng::with_seed(7);
     let device = BlkDevice::new(1 << 20, false, 1);
     let mut hits = [0; 3];
     for _ in 0..3000 {
         for index in 0..u64::from(ENTRIES) {
             // Mostly short and within memory, or no chain would ever be valid.
-            let at = rng.below(LEN as u64 * 9 / 8);
-            let any = rng.below(1 << 32) as u32;
-            let len = [1, 16, 512, 513, 4096, any][rng.below(6) as usize];
-            let flags = rng.below(8) as u16 & rng.below(8) as u16;
-            describe(&file, index, at, len, flags, rng.below(9) as u16);
+            let at = rng.u64(..LEN as u64 * 9 / 8);
+            let any = rng.u32(..);
+            let len = [1, 16, 512, 513, 4096, any][rng.usize(..6)];
+            let flags = rng.u16(..8) & rng.u16(..8);
+            describe(&file, index, at, len, flags, rng.u16(..9));
         }
-        put(&file, 0x8000, &[rng.below(14) as u16, 0, 0, 0, rng.below(2000) as u16]);
-        let chain = ring(&memory, false).chain(&memory, rng.below(ENTRIES.into()) as u16);
+        put(&file, 0x8000, &[rng.u16(..14), 0, 0, 0, rng.u16(..2000)]);
+        let chain = ring(&memory, false).chain(&memory, rng.u16(..ENTRIES));
         match chain.and_then(Request::decode) {
             Err(ProtocolError(_)) => hits[0] += 1,
             Ok(request) => {
@@ -340,7 +328,7 @@ fn each_request_completes_once_across_daemon_crashes() {
     let (memory, file) = shared();
     let (layout, log_file) = create_inflight(2, ENTRIES).unwrap();
     let open = || open_inflight(&layout, &log_file).unwrap().pop().unwrap();
-    let mut rng = Rng(11);
+    let mut rng = fastrand::Rng::with_seed(11);
     let (mut offered, mut in_flight) = (0_u16, BTreeSet::new());
     let mut completed = [0; ENTRIES as usize];
     let mut submitted = [0; ENTRIES as usize];
@@ -349,18 +337,18 @@ fn each_request_completes_once_across_daemon_crashes() {
         let left = log.recover(ring.next_used()).unwrap();
         assert_eq!(left.iter().copied().collect::<BTreeSet<u16>>(), in_flight);
         ring.set_next_available(ring.next_used().wrapping_add(left.len() as u16));
-        for _ in 0..rng.below(12) {
-            let first = rng.below(ENTRIES.into()) as u16;
+        for _ in 0..rng.u64(..12) {
+            let first = rng.u16(..ENTRIES);
             let mut heads = (0..ENTRIES).map(|head| (head + first) % ENTRIES);
             let free = heads.find(|head| submitted[*head as usize] == completed[*head as usize]);
-            if let (Some(head), true) = (free, rng.below(2) == 0) {
+            if let (Some(head), true) = (free, rng.u64(..2) == 0) {
                 put(&file, AVAILABLE + 4 + 2 * u64::from(offered % ENTRIES), &[head]);
                 offered = offered.wrapping_add(1);
                 put(&file, AVAILABLE + 2, &[offered]);
                 submitted[head as usize] += 1;
             }
             match ring.pop().unwrap() {
-                Some(head) if rng.below(20) > 0 => {
+                Some(head) if rng.u64(..20) > 0 => {
                     log.log_start(head).unwrap();
                     in_flight.insert(head);
                 }
@@ -368,10 +356,10 @@ fn each_request_completes_once_across_daemon_crashes() {
                 None => {}
             }
             let count = in_flight.len() as u64;
-            let Some(head) = (count > 0).then(|| rng.below(count) as usize) else { continue };
+            let Some(head) = (count > 0).then(|| rng.u64(..count) as usize) else { continue };
             let head = *in_flight.iter().nth(head).unwrap();
             // Crash after a random number of completion steps.
-            let (steps, before) = (rng.below(8), ring.next_used());
+            let (steps, before) = (rng.u64(..8), ring.next_used());
             if steps > 0 {
                 log.begin_completion(head);
             }
@@ -397,13 +385,13 @@ fn each_request_completes_once_across_daemon_crashes() {
 
 #[test]
 fn random_messages_decode_without_panic() {
-    let mut rng = Rng(13);
+    let mut rng = fastrand::Rng::with_seed(13);
     let mut hits = 0;
     for _ in 0..20_000 {
-        let kind = rng.below(42) as u32;
-        let flags = 1 | (rng.below(16) as u32) << 1;
-        let len = [0, 8, 16, 20, 24, 40, 41][rng.below(7) as usize];
-        let body: Vec<u8> = (0..len).map(|_| rng.below(256) as u8).collect();
+        let kind = rng.u32(..42);
+        let flags = 1 | rng.u32(..16) << 1;
+        let len = [0, 8, 16, 20, 24, 40, 41][rng.usize(..7)];
+        let body: Vec<u8> = (0..len).map(|_| rng.u8(..)).collect();
         let words = [kind, flags, body.len() as u32];
         let start: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
         let start: [u8; HEADER] = start.try_into().unwrap();
