@@ -75,17 +75,6 @@ fn the_files_of_a_lost_directory_are_found_whole() {
 }
 
 #[test]
-fn an_outdated_bitmap_costs_no_data() {
-    let s = Sample::new(Journals::Overwritten);
-    let headers = s.blocks().into_iter().filter(|it| it.1.kind == lunfs_format::kind::GROUP);
-    let headers = headers.filter(|(at, _)| s.history[&at.offset()].len() > 1);
-    for (at, _) in headers.step_by(3) {
-        let (plan, view) = s.repair(&s.with(&[(at, Stale)]), true);
-        assert!(view == s.view, "{plan:#?}");
-    }
-}
-
-#[test]
 fn an_outdated_leaf_does_not_keep_the_blocks_of_their_next_owner() {
     for is_deleted in [false, true] {
         let s = Sample::of(

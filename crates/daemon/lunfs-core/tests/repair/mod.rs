@@ -1,5 +1,6 @@
 //! `lunfs check --repair`.
 
+mod bitmaps;
 mod cases;
 mod crashes;
 mod harm;
