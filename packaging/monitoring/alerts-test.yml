@@ -387,10 +387,12 @@ tests:
       - {series: 'lunfs_backup_failed{backup="failed"}', values: 1x70}
       - {series: 'lunfs_backup_findings{code="pin_lost"}', values: 1x70}
       - {series: 'lunfs_backup_findings{code="other"}', values: 1x70}
+      - {series: 'lunfs_backup_findings{code="guest_held"}', values: 1x5 0x64}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples:
+          - {labels: '{alertname="LunfsGuestHeld"}', value: 1}
           - {labels: '{alertname="LunfsArchiveInDanger"}', value: 1}
       - expr: *firing
         eval_time: 70m

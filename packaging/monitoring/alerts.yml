@@ -257,8 +257,15 @@ groups:
           summary: "A disk needs a backup that cannot be read, or is not pinned"
           description: "Let nothing prune. `lunfs status` on {{ $labels.instance }} says why."
 
+      - alert: LunfsGuestHeld
+        expr: lunfs_backup_findings{code="guest_held"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A backup may have left a guest frozen or paused"
+          description: "`lunfs status` on {{ $labels.instance }} names it, and the cure."
+
       - alert: LunfsRepositoryFinding
-        expr: lunfs_backup_findings{code!~"archive_unreadable|pin_lost"} > 0
+        expr: lunfs_backup_findings{code!~"archive_unreadable|pin_lost|guest_held"} > 0
         for: 1h
         labels: {severity: warning}
         annotations:

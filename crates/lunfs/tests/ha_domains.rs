@@ -356,3 +356,26 @@ fn an_aborted_move_of_the_records_returns_a_domain_to_its_table() {
     bed.ok("lunfs unmount --force c; lunfs ha move-records --volume a --abort; virsh start");
     assert_eq!((&*bed.boots(), &*bed.holders()), ("old old", "1"));
 }
+
+/// It failed over with a new TPM, and `status` had said that all was well.
+#[test_needs(fuse, cgroups)]
+fn state_that_only_one_machine_has_is_refused_and_if_it_comes_later_reported() {
+    let bed = Bed::new("local-state");
+    let with = |state: &str| bed.xml("old", "").replace("<devices>", state);
+    let tpm = with("<devices><tpm><backend type='emulator'/></tpm>");
+    for xml in [&tpm, &with("<os firmware='efi'/><devices>")] {
+        fs::write(CONFIG, xml).unwrap();
+        refused(&bed.fixture, "lunfs ha add --volume a vm", "--local-state");
+    }
+    let on_volume = format!("<os><nvram>{}/a/vars</nvram></os><devices>", bed.fixture.0.display());
+    fs::write(CONFIG, with(&on_volume)).unwrap();
+    bed.ok("lunfs ha add --volume a vm");
+    fs::write(CONFIG, tpm).unwrap();
+    let _agent = Agent::start(&bed.fixture, "a");
+    let problems = || status(&bed.fixture, "b")["problems"].to_string();
+    wait_until("the obstacle", || problems().contains("lacks its state"));
+    assert!(problems().contains("ha_local_state"), "{}", problems());
+    bed.ok("[ ! -e /run/boots ]; lunfs ha add --volume a vm --local-state; virsh start || :");
+    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    assert!(!problems().contains("ha_local_state"), "{}", problems());
+}

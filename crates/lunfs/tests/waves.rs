@@ -18,7 +18,7 @@ echo virtio 1<>"$(sed -n "s/.*source file='\(.*\)'.*/\1/p" "$5" | head -n 1)"
 . ./then"#;
 
 /// A VM in `old` with one disk of 2 MiB.
-fn small(fixture: &Fixture, name: &str, seed: u64) -> Vm {
+pub fn small(fixture: &Fixture, name: &str, seed: u64) -> Vm {
     let mut disk = vec![1; 2 << 20];
     scribble(&mut disk, seed, 20);
     Vm::create(&fixture.0.join("old").join(name), vec![disk])
@@ -26,21 +26,21 @@ fn small(fixture: &Fixture, name: &str, seed: u64) -> Vm {
 
 /// The output of an import, which must exit with this code.
 #[track_caller]
-fn import(fixture: &Fixture, options: &str, code: i32) -> Value {
+pub fn import(fixture: &Fixture, options: &str, code: i32) -> Value {
     let output = run(fixture, &format!("lunfs import old --json {options}"));
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// `NAME:STATE:ID` of each row.
-fn summary(results: &Value) -> String {
+pub fn summary(results: &Value) -> String {
     let row = |row: &Value| format!("{}:{}:{}", row["name"], row["state"], row["result"]["vmid"]);
     let rows = results["vms"].as_array().unwrap().iter().map(row);
     Vec::from_iter(rows).join(" ").replace('"', "")
 }
 
 /// Kills a line of shell once a test holds.
-fn kill_when(fixture: &Fixture, line: &str, test: &str) {
+pub fn kill_when(fixture: &Fixture, line: &str, test: &str) {
     let mut child = shell(fixture, line).spawn().unwrap();
     wait_until(test, || run(fixture, test).status.success());
     child.kill().and_then(|()| child.wait()).unwrap();

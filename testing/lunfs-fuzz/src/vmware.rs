@@ -9,7 +9,8 @@ use lunfs_image::sources::{Source, Sources};
 use lunfs_image::store::Archive;
 use lunfs_image::survey::Survey;
 use lunfs_image::vmdk::Chain;
-use lunfs_vm::{Connection, Devices, Placement, Sectors, libvirt, ovf, proxmox, vmsd, vmx};
+use lunfs_vm::translate::{Connection, Devices, Placement, libvirt, proxmox};
+use lunfs_vmware::{Sectors, ovf, vmsd, vmx};
 
 use crate::import::{expanded, in_memory, seal_tar, seeds};
 
@@ -28,7 +29,7 @@ pub fn texts(input: &[u8]) {
                 disks: vec![disk.into(); vm.disks.len()],
                 connections: vec![Connection::Default; vm.nics.len()],
                 devices,
-                qemu: None,
+                ..Placement::default()
             };
             if let Ok(domain) = libvirt::domain(&vm, &at("/a")) {
                 let xml = roxmltree::Document::parse(&domain.text).expect("a domain is XML");

@@ -9,11 +9,12 @@ const ARCHITECTURE: &str = "docs/reference/architecture.md";
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 10] = [
+const CRATES: [(&str, Layers); 11] = [
     ("crates/daemon/lunfs-core/src/", CORE),
     ("crates/daemon/lunfs-host/src/", HOST),
     ("crates/clients/lunfs-client/src/", CLIENT),
     ("crates/clients/lunfs-import/src/", IMPORT),
+    ("crates/clients/lunfs-vm/src/", VM),
     ("crates/clients/lunfs-ha/src/", HA),
     ("crates/clients/lunfs-mover/src/", MOVER),
     ("crates/clients/lunfs-restic/src/", RESTIC),
@@ -65,6 +66,7 @@ const HOST: Layers = &[
 
 const CLIENT: Layers = &[
     &["control", "failure"],
+    &["local_files", "process"],
     &["fstab"],
     &["runtime", "wait", "long_waits"],
     &["location", "volume", "force"],
@@ -115,9 +117,9 @@ const CLI: Layers =
     &[&["name", "help"], &["waiting"], &["transfer", "program"], &["backup"], &["lib"]];
 
 const BACKUP: Layers = &[
-    &["daemons", "env_file", "manifest", "pause"],
-    &["variables", "source", "monitor"],
-    &["libvirt", "proxmox"],
+    &["daemons", "env_file", "manifest", "paths"],
+    &["variables", "vm_files", "monitor"],
+    &["source"],
     &["spellings", "subjects"],
     &["chunks", "settings", "catalogue", "placement"],
     &["new_vm"],
@@ -128,10 +130,20 @@ const BACKUP: Layers = &[
     &["lib"],
 ];
 
+const VM: Layers = &[
+    &["command"],
+    &["vm", "translate"],
+    &["attach", "autostart"],
+    &["manager"],
+    &["libvirt", "proxmox"],
+    &["managers"],
+    &["still"],
+    &["lib"],
+];
+
 const HA: Layers = &[
-    &["process", "definition"],
-    &["mount_points", "attach"],
-    &["cgroup", "virsh", "manager"],
+    &["mount_points", "cgroup"],
+    &["domain_lock"],
     &["site", "ticket"],
     &["table", "reaper"],
     &["storage", "machines"],
@@ -142,7 +154,7 @@ const HA: Layers = &[
     &["pools", "domains"],
     &["rehoming"],
     &["agent"],
-    &["guarded", "libvirt", "autostart"],
+    &["guarded"],
     &["admin"],
     &["lib"],
 ];
@@ -157,7 +169,7 @@ const PROGRAM: Layers = &[
 ];
 
 /// Modules of one layer that do not import each other.
-const APART: [[&str; 2]; 1] = [["fuse", "export"]];
+const APART: [[&str; 2]; 2] = [["fuse", "export"], ["libvirt", "proxmox"]];
 
 /// The checker shares no code with the layers that it checks: it uses only this of the core.
 const CHECKER: &str = "crates/daemon/lunfs-check/src/";

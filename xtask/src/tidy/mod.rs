@@ -9,6 +9,7 @@ mod crates;
 mod documents;
 mod events;
 mod layers;
+mod owners;
 mod parameters;
 mod skips;
 mod sources;
@@ -70,6 +71,7 @@ const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
     events::check,
     terms::check,
     crates::check,
+    owners::check,
     layers::check,
     layers::undescribed,
 ];

@@ -39,9 +39,9 @@ use lunfs_terminal::size::Size;
 
 use crate::catalogue::Catalogue;
 use crate::manifest::Layout;
+use crate::paths::shares_volume;
 use crate::pin::Pins;
 use crate::settings::Settings;
-use crate::source::shares_volume;
 use crate::{create, damage, variables, watch};
 
 /// The disks of the arguments. Fails unless all can be listed.

@@ -23,7 +23,7 @@ use lunfs_terminal::out::errln;
 
 use crate::manifest::Contents;
 use crate::spellings::{self, Fingerprint, JOINS, Joined, POOL};
-use crate::{source, subjects};
+use crate::{paths, subjects};
 
 /// The host of all backups, whichever machine has made them.
 const HOST: &str = "lunfs";
@@ -372,12 +372,12 @@ impl Catalogue {
 
     /// A name as the backups have it, which for a path is absolute.
     pub fn name(&self, key: &str) -> String {
-        if self.of(key, None).is_empty() { source::absolute(key) } else { key.into() }
+        if self.of(key, None).is_empty() { paths::absolute(key) } else { key.into() }
     }
 
     /// The last backup of each series whose name is below a directory, a mount point or a pool.
     pub fn below(&self, key: &str) -> Vec<&Backup> {
-        let dir = format!("{}/", source::absolute(key).trim_end_matches('/'));
+        let dir = format!("{}/", paths::absolute(key).trim_end_matches('/'));
         let is_below = |backup: &&Backup| {
             backup.name.starts_with(&dir)
                 || backup.identity.as_ref().is_some_and(|own| own.name.starts_with(&dir))

@@ -43,8 +43,9 @@ use crate::catalogue::{Backup, Catalogue, Place, place, series_of};
 use crate::chunks::{Chunks, Parent};
 use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::manifest::{Layout, MANIFEST, Manifest, Proof, Stored, chunk_for, map_of, map_path};
+use crate::paths::shares_volume;
 use crate::settings::Settings;
-use crate::source::{Source, Vm, shares_volume};
+use crate::source::{Instant, Source};
 use crate::subjects::{Subject, Subjects};
 use crate::{damage, pin, retention};
 
@@ -60,6 +61,8 @@ struct Made {
     as_of: Option<Timestamp>,
     /// The mount point of each disk.
     points: Vec<PathBuf>,
+    /// Why its guest may still be frozen.
+    stuck: Option<anyhow::Error>,
 }
 
 /// Makes each backup, even if another one fails.
@@ -119,10 +122,7 @@ pub fn whole(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) 
     let (catalogue, index) = (&Catalogue::load(repository)?, &damage::index(repository)?);
     let run =
         Run { is_full: true, is_archive: true, mover: &rate.options(), index, lock, catalogue };
-    run.back_up(
-        &Source { disks: vec![disk.clone()], paths: vec![disk.shown()], vm: None },
-        &mut made,
-    )?;
+    run.back_up(&Source::of_found(vec![(disk.clone(), disk.shown())]), &mut made)?;
     made.id.context("the backup has no ID")
 }
 
@@ -178,7 +178,7 @@ impl Run<'_> {
             let index = &damage::index(self.index.repository)?;
             (made, result) = Run { index, ..*self }.attempt(subject);
         }
-        if let Err(error) = result {
+        if let Some(error) = result.err().or(made.stuck.take()) {
             errln!("{name}: {error:#}");
             made.row.error = Some(format!("{error:#}"));
         }
@@ -278,15 +278,19 @@ fn delete_own_snapshots(disk: &Disk, is_unwanted: impl Fn(&Version) -> bool) -> 
 impl Making<'_> {
     fn store(&mut self, source: &Source, mut next: Snapshot, lock: &Held<'_>) -> Result<()> {
         let mut files = Files::new();
-        let held = self.freeze(source)?;
+        let (held, instant) = self.freeze(source)?;
+        self.made.row.frozen = instant.is_frozen;
+        self.made.stuck = instant.stuck.inspect(|why| errln!("{why:#}"));
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
             Manifest { version: 1, round, is_frozen: self.made.row.frozen, ..Manifest::default() };
-        for ((disk, path), (name, _)) in source.disks.iter().zip(&source.paths).zip(&held) {
+        for ((disk, given), (name, _)) in source.disks.iter().zip(&source.names).zip(&held) {
             let (mut stored, Layout { node, ids, chunk, .. }) = self
                 .disk(disk, &disk.version(name)?, round)
                 .with_context(|| format!("cannot back up {}", disk.shown()))?;
-            stored.path.clone_from(path);
+            stored.path.clone_from(&given.path);
+            stored.named.clone_from(&given.named);
+            stored.pooled.clone_from(&given.pooled);
             let map = map_of(&ids);
             let order = Id::of(&map);
             (stored.size, stored.order, stored.chunk) = (Some(node.size), Some(order), chunk);
@@ -294,12 +298,10 @@ impl Making<'_> {
             files.insert(decode(&stored.path).into_vec(), node);
             manifest.disks.push(stored);
         }
-        if let Some(Vm { definition, disks, nvram, .. }) = &source.vm {
-            (manifest.vmid, manifest.nvram) = (definition.vmid, nvram.clone());
+        if let Some(definition) = &instant.definition {
+            manifest.vmid = definition.vmid;
+            manifest.nvram = instant.nvram;
             manifest.domain = definition.vmid.is_none().then(|| definition.name.clone());
-            for (stored, named) in manifest.disks.iter_mut().zip(disks.clone()) {
-                (stored.named, stored.pooled) = (named.named, named.pooled);
-            }
             for (path, bytes) in &definition.files {
                 manifest.files.insert(path.clone(), Id::of(bytes));
                 files.insert(path.clone().into(), self.small(bytes)?);
@@ -317,7 +319,7 @@ impl Making<'_> {
     }
 
     /// Holds the snapshot that stands for each disk: a new one, or the last of a replica.
-    fn freeze(&mut self, source: &Source) -> Result<Vec<(String, Hold)>> {
+    fn freeze(&mut self, source: &Source) -> Result<(Vec<(String, Hold)>, Instant)> {
         let (mut held, mut live) = (Vec::new(), Vec::new());
         for disk in &source.disks {
             disk.check(Operation::BackUp)?;
@@ -328,10 +330,10 @@ impl Making<'_> {
             live.extend(scratch.is_some().then_some(disk));
             held.push((name.clone(), Hold::new(disk, &name, scratch, Damage::Refused)?));
         }
-        self.made.row.frozen = source.snapshot(&live, self.snapshot)?;
+        let instant = source.snapshot(&live, self.snapshot)?;
         // The end of the backup tries again, and says why not.
         live.iter().for_each(|disk| drop(traits::stay_thick(disk)));
-        Ok(held)
+        Ok((held, instant))
     }
 
     fn small(&self, bytes: &[u8]) -> Result<Node> {

@@ -4,9 +4,9 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `daemons`, `env_file`, `manifest`, `pause` | restarts; shell syntax; contents; freezing |
-//! | `variables`, `source`, `monitor` | repositories; disks; findings |
-//! | `libvirt`, `proxmox` | the disks and the definition of a VM |
+//! | `daemons`, `env_file`, `manifest`, `paths` | restarts; shell syntax; contents; names |
+//! | `variables`, `vm_files`, `monitor` | repositories; what is kept of a VM; findings |
+//! | `source` | the disks of a backup, and their snapshot |
 //! | `spellings`, `subjects` | the series of one disk in a pool; what a run works on |
 //! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
 //! | `new_vm` | a restored VM of Proxmox VE |
@@ -26,15 +26,13 @@ mod daemons;
 mod damage;
 mod env_file;
 mod inspect;
-mod libvirt;
 mod manifest;
 mod mend;
 mod monitor;
 mod new_vm;
-mod pause;
+mod paths;
 mod pin;
 mod placement;
-mod proxmox;
 mod replicate;
 mod restore;
 mod retention;
@@ -44,6 +42,7 @@ mod spellings;
 mod subjects;
 mod supply;
 mod variables;
+mod vm_files;
 mod watch;
 
 use std::process::ExitCode;

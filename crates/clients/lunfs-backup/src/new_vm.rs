@@ -1,14 +1,10 @@
 //! The VM of Proxmox VE that a restore creates.
 //!
-//! Its configuration is written first, and reserves the ID. Until the disks are complete, it has
-//! Proxmox's lock `create`, and a comment by which the same restore knows it again.
-//!
 //! Invariant: the configuration names no disk that was there before, since `qm destroy` deletes
 //! all that it names.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -18,16 +14,18 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
 use lunfs_restic::id::{Id, random};
 use lunfs_terminal::out::errln;
-use lunfs_vm::proxmox::existing::{Config, VmCopy};
+use lunfs_vm::proxmox::config::{Config, VmCopy};
+use lunfs_vm::proxmox::{self, Proxmox};
+use lunfs_vm::{Claim, File, Hypervisor as _, NewVm, Role};
 
 use crate::manifest::{CONFIG, Definition, FIREWALL, Manifest, Stored};
-use crate::{placement, proxmox};
+use crate::placement;
 
-const MARKER: &str = "#lunfs is restoring the backup ";
-const LOCK: &str = "lock: create";
+/// Begins the task that reserves the ID.
+const TASK: &str = "restoring the backup ";
 
 /// A VM that is being restored.
-pub struct NewVm<'a> {
+pub struct RestoredVm<'a> {
     /// Its ID.
     pub vmid: u32,
     old_vmid: u32,
@@ -35,8 +33,9 @@ pub struct NewVm<'a> {
     config: Config<'a>,
     /// By the key of the drive.
     disks: BTreeMap<&'a str, NewDisk>,
-    /// The comment that marks the unfinished configuration.
-    marker: String,
+    task: String,
+    /// Tells the guest that it has gone back in time.
+    generation: u128,
 }
 
 struct NewDisk {
@@ -44,13 +43,13 @@ struct NewDisk {
     path: PathBuf,
 }
 
-impl<'a> NewVm<'a> {
+impl<'a> RestoredVm<'a> {
     /// Chooses the ID and the volumes. `None`: the restore gives only disks.
     pub fn plan(
         definition: Option<&'a Definition>,
         options: &Restore,
         backup: Id,
-    ) -> Result<Option<NewVm<'a>>> {
+    ) -> Result<Option<RestoredVm<'a>>> {
         let text = definition.map(|definition| definition.text(CONFIG)).transpose()?.flatten();
         let found = definition.and_then(|definition| Some((definition, definition.vmid?, text?)));
         let is_wanted = options.to.is_none() && options.file.is_empty() && proxmox::is_node();
@@ -62,7 +61,8 @@ impl<'a> NewVm<'a> {
             return Ok(None);
         };
         let (config, vmid) = (Config(text), options.vmid.unwrap_or(old_vmid));
-        let (storages, names) = (proxmox::storages()?, config.file_names(old_vmid, vmid));
+        let (storages, names) =
+            (proxmox::storages()?.unwrap_or_default(), config.file_names(old_vmid, vmid));
         let first = config.disks().find_map(|disk| disk.storage());
         let mut disks = BTreeMap::new();
         for drive in config.disks() {
@@ -73,10 +73,11 @@ impl<'a> NewVm<'a> {
             let why = || format!("{storage} is no storage on a lunfs volume; --storage names one");
             disks.insert(drive.key, NewDisk { path: path.with_context(why)?, volume });
         }
-        let marker = format!("{MARKER}{}", backup.short());
-        let vm = NewVm { vmid, old_vmid, definition, config, disks, marker };
+        let task = format!("{TASK}{}", backup.short());
+        let generation = placement::generation(Id(random()));
+        let vm = RestoredVm { vmid, old_vmid, definition, config, disks, task, generation };
         // Before any directory is created for it.
-        vm.unfinished().map(|_| Some(vm))
+        vm.is_reserved().map(|_| Some(vm))
     }
 
     /// The new disk for each one of the backup.
@@ -90,44 +91,55 @@ impl<'a> NewVm<'a> {
         manifest.disks.iter().map(target).collect()
     }
 
-    /// The configuration that an earlier run of this restore has left. Fails if another guest has
-    /// the ID.
-    fn unfinished(&self) -> Result<Option<String>> {
-        let (vmid, found) = (self.vmid, proxmox::read(&proxmox::config_path(self.vmid))?);
-        let is_own = |text: &str| {
-            let is_planned =
-                |key, volume| self.disks.get(key).is_some_and(|new| new.volume == volume);
-            text.lines().any(|line| line == self.marker)
-                && text.lines().any(|line| line == LOCK)
-                && Config(text).disks().all(|disk| is_planned(disk.key, disk.volume))
+    /// Whether an earlier run of this restore has reserved the ID. Fails if another guest has it.
+    fn is_reserved(&self) -> Result<bool> {
+        let vmid = self.vmid;
+        let is_planned = |file: &File| {
+            let volume = file.stored_as.as_ref().map(|(storage, name)| format!("{storage}:{name}"));
+            let planned = self.disks.get(&*file.key).map(|new| new.volume.clone());
+            file.role == Role::Medium || planned.is_some() && planned == volume
         };
-        if found.as_deref().is_some_and(is_own)
-            || found.is_none() && proxmox::node_of(vmid)?.is_none()
-        {
-            return Ok(found);
-        }
-        let is_locked = found.iter().any(|text| text.lines().any(|line| line == LOCK));
-        let mut lines = found.iter().flat_map(|text| text.lines());
-        if let Some(backup) = lines.find_map(|line| line.strip_prefix(MARKER)).filter(|_| is_locked)
-        {
-            let why = format!(
-                "the guest {vmid} is an unfinished restore of the backup {backup}: repeat that \
-                 with this ID and its --storage, or give another --vmid"
-            );
-            bail!(refused(ErrorKind::Exists, why));
-        }
-        let why = format!(
-            "Proxmox VE has a guest {vmid}, and nothing is overwritten: give another --vmid, or \
-             destroy that guest first"
-        );
+        let why = match Proxmox.claim_on(&proxmox::name_of(vmid))? {
+            Claim::Free => return Ok(false),
+            Claim::Reserved { task, files }
+                if task == self.task && files.iter().all(is_planned) =>
+            {
+                return Ok(true);
+            }
+            Claim::Reserved { task, .. } if task.starts_with(TASK) => format!(
+                "the guest {vmid} is an unfinished restore of the backup {}: repeat that with \
+                 this ID and its --storage, or give another --vmid",
+                &task[TASK.len()..]
+            ),
+            // Removing that guest would also delete its drives that no backup holds.
+            _ => format!(
+                "Proxmox VE has a guest {vmid}, and nothing is overwritten: give another --vmid, \
+                 which restores the VM beside that one"
+            ),
+        };
         bail!(refused(ErrorKind::Exists, why))
     }
 
-    /// Writes the locked configuration, with those disks that the restore creates, and the rules of
-    /// its firewall.
+    /// The VM with those disks that the restore creates.
+    fn with_disks(&self, targets: &[(&Stored, &Disk)]) -> NewVm {
+        let keys = targets.iter().filter_map(|(stored, _)| stored.named.clone());
+        let volumes = &keys.map(|key| (key.clone(), self.disks[&*key].volume.clone())).collect();
+        let copy = VmCopy { vmid: self.vmid, volumes, generation: self.generation };
+        NewVm {
+            name: proxmox::name_of(self.vmid),
+            task: self.task.clone(),
+            definition: self.config.of_copy(&copy),
+            new_drives: Vec::new(),
+        }
+    }
+
+    /// Reserves the ID, and writes the rules of its firewall.
     pub fn reserve(&self, targets: &[(&Stored, &Disk)]) -> Result<()> {
-        if self.unfinished()?.is_none() {
-            self.create_config(targets)?;
+        if !self.is_reserved()? {
+            for (_, new) in targets {
+                new.ensure_free().context("nothing is overwritten")?;
+            }
+            Proxmox.reserve(&self.with_disks(targets))?;
         }
         // Once the ID is ours, and before any disk: after a crash, no VM starts unprotected.
         let Some(rules) = self.definition.files.get(FIREWALL) else { return Ok(()) };
@@ -136,49 +148,25 @@ impl<'a> NewVm<'a> {
         placement::replace(&path, rules)
     }
 
-    fn create_config(&self, targets: &[(&Stored, &Disk)]) -> Result<()> {
-        let mut volumes = BTreeMap::new();
-        for (stored, new) in targets {
-            new.ensure_free().context("nothing is overwritten")?;
-            let key = stored.named.clone().unwrap_or_default();
-            volumes.insert(key.clone(), self.disks[&*key].volume.clone());
-        }
-        let generation = placement::generation(Id(random()));
-        let text = self.config.of_copy(&VmCopy { vmid: self.vmid, volumes: &volumes, generation });
-        let (path, text) =
-            (proxmox::config_path(self.vmid), format!("{}\n{LOCK}\n{text}", self.marker));
-        // The cluster file system refuses an ID that any node has.
-        let written =
-            fs::File::create_new(&path).and_then(|mut new| new.write_all(text.as_bytes()));
-        written.with_context(|| format!("cannot create {path}"))
-    }
-
     /// Says what a failed restore has left.
     pub fn say_unfinished(&self) {
         let vmid = self.vmid;
         errln!(
             "the VM {vmid} stays locked: repeat the command. To give up, `lunfs disk delete` the \
-             files *.partial in images/{vmid}, then run `qm unlock {vmid}` and `qm destroy {vmid}`"
+             files *.partial in images/{vmid}, then run {}",
+            proxmox::discard_commands(vmid)
         );
     }
 
     /// Lets the VM start. Returns the path of its configuration.
-    pub fn release(&self) -> Result<String> {
-        let (vmid, path) = (self.vmid, proxmox::config_path(self.vmid));
-        let release = || {
-            let text = self.unfinished()?.context("its configuration was removed")?;
-            let kept = text.lines().filter(|line| *line != self.marker && *line != LOCK);
-            placement::replace(
-                &path,
-                String::from_iter(kept.flat_map(|line| [line, "\n"])).as_bytes(),
-            )
-        };
-        let advice = || format!("the disks are complete; `qm unlock {vmid}` completes the VM");
-        release().with_context(advice)?;
+    pub fn release(&self, targets: &[(&Stored, &Disk)]) -> Result<String> {
+        let vmid = self.vmid;
+        let defined = Proxmox.define(&self.with_disks(targets));
+        defined.with_context(|| format!("the disks are complete, but the VM {vmid} is locked"))?;
         if vmid != self.old_vmid {
             let old = self.old_vmid;
             errln!("the VM {vmid} has the MAC addresses of {old}: keep the two off one network");
         }
-        Ok(path)
+        Ok(proxmox::config_path(vmid))
     }
 }

@@ -163,7 +163,7 @@ pub fn renew(index: &Index<'_>, lock: &Held<'_>, stored: &StoredDisk, disk: &Dis
     let contents = Contents { index, tree, follows_repair: false };
     ensure!(index.lists_all(tree)?, "parts of its backup are gone");
     let (manifest, time) = (contents.manifest()?, contents.node(MANIFEST)?.mtime);
-    let vm = manifest.domain.or(manifest.vmid.map(crate::proxmox::name_of));
+    let vm = manifest.domain.or(manifest.vmid.map(lunfs_vm::proxmox::name_of));
     let name = vm.or(manifest.disks.into_iter().next().map(|first| first.path));
     let tags = name.map(|name| [manifest.tags, vec![format!("{PIN_OF}{name}")]].concat());
     let pin = Snapshot { time, tree, tags, ..Snapshot::default() };

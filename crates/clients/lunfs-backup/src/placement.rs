@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use lunfs_client::disk::Disk;
-use lunfs_ha::definition::{Layer, Place, TPM_STATES, TpmState, Xml, child};
 use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
-use lunfs_sys::FILE_EXPORTS;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
+use lunfs_vm::libvirt::copy::{NewDisk, NewFiles};
+use lunfs_vm::libvirt::{TPM_STATES, TpmState, Xml};
+use lunfs_vm::proxmox;
 use lunfs_vm::proxmox::cluster::Storage;
-use lunfs_vm::proxmox::existing::{Config, VmCopy};
+use lunfs_vm::proxmox::config::{Config, VmCopy};
 
 use crate::manifest::{CONFIG, DEFINITION, Definition, FIREWALL, Manifest, NVRAM, Stored, TPM};
-use crate::proxmox;
 
 fn old(disk: &Stored) -> PathBuf {
     decode(&disk.path).into()
@@ -79,15 +79,6 @@ pub fn targets<'m>(
     wanted.iter().map(target).collect()
 }
 
-fn names(layer: &Layer<'_>, disk: &Stored) -> bool {
-    match layer.place {
-        Place::File(_) => layer.file() == disk.named.as_deref(),
-        place => {
-            disk.pooled.as_ref().is_some_and(|(pool, volume)| place == Place::Volume(pool, volume))
-        }
-    }
-}
-
 /// The files of a VM that are written beside its first disk.
 pub struct Beside<'a> {
     /// What they hold.
@@ -135,39 +126,19 @@ impl Beside<'_> {
             }
             _ => self.copy(TPM, &tpm)?,
         };
-        let (Some(xml), mut edits) = (&xml, Vec::new()) else { return Ok(None) };
-        let mut point = |is_wanted: &dyn Fn(&Layer<'_>) -> bool, new: String| {
-            if !xml.layers().any(|layer| is_wanted(&layer)) {
-                errln!("the definition does not name {new}: add it, or export it at its socket");
-            }
-            for layer in xml.layers().filter(is_wanted) {
-                let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
-                edits.extend(layer.set_path(&format!("{export}{new}")));
-            }
-        };
-        for (old, new) in self.disks {
-            point(&|layer| names(layer, old), new.shown());
-        }
-        if has_nvram {
-            point(&|layer| layer.node.has_tag_name("nvram"), nvram);
-        }
-        if has_tpm && !matches!(state, Some(TpmState::Local(_))) {
-            point(&|layer| layer.node.has_tag_name("backend"), tpm);
-        }
-        // With it, a restored copy of a node would write beside the cluster that still runs.
-        let is_restored = |layer: &Layer<'_>| self.disks.iter().any(|(old, _)| names(layer, old));
-        for layer in xml.layers().filter(|layer| layer.is_disk() && !is_restored(layer)) {
-            if child(layer.node, "shareable").is_some() && child(layer.node, "readonly").is_none() {
-                errln!(
-                    "the definition lacks the shared disk {}, which the backup has left out: \
-                     attach it again if this VM replaces its original",
-                    layer.file().or(layer.target()).unwrap_or_default()
-                );
-                edits.push((layer.node.range(), String::new()));
-            }
-        }
+        let Some(xml) = xml else { return Ok(None) };
+        let disks = self.disks.iter().map(|(old, new)| NewDisk {
+            named: old.named.as_deref(),
+            stored_as: old.pooled.as_ref(),
+            path: new.shown(),
+        });
+        let text = xml.of_copy(&NewFiles {
+            disks: disks.collect(),
+            variables: has_nvram.then_some(nvram),
+            tpm: has_tpm.then_some(tpm),
+        });
         let path = self.path("xml");
-        (self.write)(&path, xml.edited(edits).as_bytes()).map(|()| Some(path))
+        (self.write)(&path, text.as_bytes()).map(|()| Some(path))
     }
 
     /// A disk that no storage of this machine has is named by its path: its old volume ID might
@@ -179,7 +150,7 @@ impl Beside<'_> {
             (self.write)(&rules, b"")?;
         }
         let Some(text) = self.definition.text(CONFIG)? else { return Ok(None) };
-        let storages = proxmox::storages()?;
+        let storages = proxmox::storages()?.unwrap_or_default();
         let volume_of = |path: String| {
             let name = Vec::from_iter(path.rsplitn(3, '/'));
             let [file, owner, _] = name[..] else { return path };

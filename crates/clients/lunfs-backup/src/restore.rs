@@ -28,18 +28,19 @@ use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
 use lunfs_terminal::out::errln;
+use lunfs_vm::{libvirt, proxmox};
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{
     Contents, DEFINITION, Definition, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for,
     unless_lost,
 };
-use crate::new_vm::NewVm;
+use crate::new_vm::RestoredVm;
+use crate::paths::if_disk;
 use crate::pin::Pins;
-use crate::placement::Beside;
+use crate::placement::{self, Beside};
 use crate::settings::Settings;
-use crate::source::if_disk;
-use crate::{damage, placement, variables};
+use crate::{damage, variables};
 
 /// Offers the disks of a backup without copying them.
 pub fn mount(
@@ -140,7 +141,7 @@ impl Restore<'_> {
         let manifest = self.tolerate(MANIFEST, None, self.contents.manifest())?;
         let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
         let vm = if is_kept { self.definition(&manifest)? } else { None };
-        let new_vm = NewVm::plan(vm.as_ref(), options, self.backup.id)?;
+        let new_vm = RestoredVm::plan(vm.as_ref(), options, self.backup.id)?;
         let targets = self.destinations(match &new_vm {
             Some(new_vm) => new_vm.targets(&manifest)?,
             None => placement::targets(&manifest, &options.file, options.to.as_deref())?,
@@ -160,14 +161,14 @@ impl Restore<'_> {
         } else {
             self.copy_all(&targets, define)
         };
-        let beside = beside.inspect_err(|_| new_vm.iter().for_each(NewVm::say_unfinished))?;
+        let beside = beside.inspect_err(|_| new_vm.iter().for_each(RestoredVm::say_unfinished))?;
         let next = match (&new_vm, &beside, manifest.vmid) {
-            (Some(new_vm), ..) => format!("next: qm start {}", new_vm.vmid),
+            (Some(new_vm), ..) => format!("next: {}", proxmox::start_command(new_vm.vmid)),
             (_, Some(path), Some(_)) => format!("{path} is the configuration for Proxmox VE"),
-            (_, Some(path), None) => format!("next: virsh define {path}"),
+            (_, Some(path), None) => format!("next: {}", libvirt::define_command(path)),
             (None, None, _) => String::new(),
         };
-        let definition = new_vm.map(|new_vm| new_vm.release()).transpose()?.or(beside);
+        let definition = new_vm.map(|new_vm| new_vm.release(&pairs)).transpose()?.or(beside);
         let disks: Vec<String> = targets.iter().map(|target| target.new.shown()).collect();
         let mut text: String = targets.iter().map(|target| self.line(target, is_kept)).collect();
         let (id, lost) = (self.backup.id, self.lost.take());

@@ -32,7 +32,7 @@ use serde::Deserialize;
 use crate::catalogue::{Backup, Catalogue, SERIES};
 use crate::settings::Settings;
 use crate::variables::{FILE, REPOSITORY, Variables};
-use crate::{damage, env_file, monitor, source, watch};
+use crate::{damage, env_file, monitor, paths, watch};
 
 const KEEP: &str = "LUNFS_KEEP";
 const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
@@ -196,7 +196,7 @@ fn examine_snapshots(
     history: Result<History>,
     ensure_sound: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    source::if_disk(history)?.map_or(Ok(()), |_| ensure_sound())
+    paths::if_disk(history)?.map_or(Ok(()), |_| ensure_sound())
 }
 
 fn is_unreachable(error: &anyhow::Error) -> bool {

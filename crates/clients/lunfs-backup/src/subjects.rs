@@ -10,15 +10,19 @@ use lunfs_cli::backup::Selection;
 use lunfs_client::location;
 use lunfs_disks::list;
 use lunfs_expected::{Expectations, Limit};
-use lunfs_ha::virsh;
 use lunfs_paths::resolve::{self, Directory, Target};
 use lunfs_paths::series;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
+use lunfs_vm::libvirt::{self, Libvirt};
+use lunfs_vm::proxmox::config::Config;
+use lunfs_vm::proxmox::{self, Proxmox};
+use lunfs_vm::{Hypervisor as _, Role, manager_of};
 
-use crate::source::{Source, volume_at};
-use crate::{libvirt, proxmox};
+use crate::paths::volume_at;
+use crate::source::Source;
+use crate::vm_files::belongs_on_volume;
 
 /// Stands for the domains while libvirt does not list them.
 const RUNNING_DOMAINS: &str = "(running domains)";
@@ -56,7 +60,24 @@ pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
         return series::owner(name).ok()?.or_else(|| volume_at(name).ok()?);
     }
-    proxmox::vmid_in(name).map_or_else(|| libvirt::uuid_of(name), proxmox::uuid_of)
+    manager_of(name).uuid_of(name).ok()?
+}
+
+/// Whether a VM of Proxmox VE has a finished disk on a volume. After an error, its own backup
+/// fails.
+fn has_disk_on_volume(name: &str) -> bool {
+    let Some(Ok(config)) = proxmox::vmid_in(name).map(proxmox::read_config) else { return true };
+    if let Some(task) = Config(&config).reserved_for() {
+        errln!("{name} is left out, since lunfs is {task}");
+        return false;
+    }
+    let Ok(files) = proxmox::files(&config) else { return true };
+    let mut drives = files.iter().filter(|file| file.role != Role::Medium && !file.is_excluded);
+    let has_disk = drives.any(belongs_on_volume);
+    if !has_disk {
+        errln!("{name} has no disk on a lunfs volume, and is left out");
+    }
+    has_disk
 }
 
 impl Subject {
@@ -70,10 +91,7 @@ impl Subject {
     pub fn source(&self) -> Result<Source> {
         match &self.contents {
             Contents::Disks(disks) => Source::of_disks(disks),
-            Contents::Vm(_) => match proxmox::vmid_in(&self.name) {
-                Some(vmid) => proxmox::source(vmid),
-                None => libvirt::source(&self.name),
-            },
+            Contents::Vm(_) => Source::of_vm(&self.name),
             Contents::Unknown(why) => Err(anyhow!("{why}")),
         }
     }
@@ -112,17 +130,23 @@ impl Subjects {
 
     fn add_vms(&mut self, selection: &Selection) {
         let mut names = BTreeSet::from_iter(selection.domain.iter().cloned());
-        let mut vmids = selection.vmid.clone();
+        names.extend(selection.vmid.iter().copied().map(proxmox::name_of));
+        let is_left_out = |name: &String| {
+            let id = proxmox::vmid_in(name).map(|vmid| vmid.to_string());
+            selection.except.iter().any(|other| other == name || Some(other) == id.as_ref())
+        };
+        let is_wanted = |name: &String| !is_left_out(name) && has_disk_on_volume(name);
         let is_node = proxmox::is_node();
-        if selection.running_domains && (!is_node || Path::new(virsh::RUNNING).exists()) {
-            let listed = libvirt::running_domains().map(|running| names.extend(running));
+        if selection.running_domains && (!is_node || libvirt::has_run()) {
+            let listed = Libvirt.list(true).map(|running| names.extend(running));
             self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
         }
         if selection.all_vms || selection.running_domains && is_node {
-            let listed = proxmox::vms(!selection.all_vms).map(|found| vmids.extend(found));
+            let listed = Proxmox.list(!selection.all_vms);
+            let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
             self.add_list(PROXMOX_VMS.into(), listed.err().map(|why| format!("{why:#}")));
         }
-        names.extend(vmids.into_iter().map(proxmox::name_of));
+        names.retain(|name| !is_left_out(name));
         let subject = |name: String| Subject { contents: Contents::Vm(owner_of(&name)), name };
         self.all.extend(names.into_iter().map(subject));
     }

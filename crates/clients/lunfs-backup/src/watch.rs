@@ -27,7 +27,7 @@ use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Layout, Proof};
 use crate::monitor::{self, finding};
 use crate::settings::Settings;
-use crate::{daemons, damage, pin, source, variables};
+use crate::{daemons, damage, paths, pin, variables};
 
 const DAY_MS: u64 = 86_400_000;
 /// Longer than the timer's interval: a new pin has no disk for a moment, so it is seen twice first.
@@ -291,7 +291,7 @@ impl<'a> Watch<'a> {
 
     fn unused(&self, repository: &Repository, catalogue: &Catalogue) -> Vec<Finding> {
         let is_on_known_volume = |pin: &Backup| {
-            let of_path = || pin.pin().and_then(|(path, _)| source::volume_at(path).ok()?);
+            let of_path = || pin.pin().and_then(|(path, _)| paths::volume_at(path).ok()?);
             let volume = pin.tag(pin::VOLUME).map(Into::into).or_else(of_path);
             volume.is_some_and(|volume| {
                 self.volumes.contains(&volume) && !self.partial.contains(&volume)

@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`control`], [`failure`] | mounts and their sockets; the kind of an error, for scripts |
+//! | [`local_files`], [`process`] | the small files and the processes of this machine |
 //! | [`fstab`] | the volumes that are mounted at boot |
 //! | [`runtime`], [`wait`], [`long_waits`] | signals; the bounded wait; saying what takes long |
 //! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
@@ -23,9 +24,11 @@ pub mod failure;
 pub mod force;
 pub mod fstab;
 pub mod job;
+pub mod local_files;
 pub mod location;
 pub mod long_waits;
 pub mod monitor;
+pub mod process;
 pub mod records;
 pub mod runtime;
 pub mod volume;

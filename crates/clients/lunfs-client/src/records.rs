@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_api::request;
-use lunfs_rules::Stored;
+use lunfs_rules::{PLAIN_NAME_MAX, Stored, is_plain_name};
 use lunfs_sys::Mount;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, unlinkat};
 use rustix::io::Errno;
@@ -32,7 +32,6 @@ const SECOND: u64 = 1 << 20;
 const HEADER_MAX: usize = 64;
 /// A reader without the lock may see both copies while they are written.
 const READ_ATTEMPTS: u32 = 3;
-const NAME_MAX: usize = 200;
 
 /// The records of one type.
 pub struct Records<T> {
@@ -42,12 +41,12 @@ pub struct Records<T> {
     of: std::marker::PhantomData<T>,
 }
 
-/// Accepts a name of a lock or workload.
+/// Accepts a name of a lock or a rule.
 pub fn name(text: &str) -> Result<String> {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-+:@".contains(c));
     ensure!(
-        is_plain && (1..=NAME_MAX).contains(&text.len()) && !text.starts_with(['.', '-']),
-        "a name has up to {NAME_MAX} letters, digits and ._-+:@, and starts with neither . nor -"
+        is_plain_name(text),
+        "a name has up to {PLAIN_NAME_MAX} letters, digits and ._-+:@, and starts with neither . \
+         nor -"
     );
     Ok(text.to_owned())
 }
@@ -96,7 +95,9 @@ impl<T: Stored> Records<T> {
     pub fn names(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in Dir::read_from(&self.dir)? {
-            names.extend(entry?.file_name().to_str().ok().and_then(|text| name(text).ok()));
+            let entry = entry?;
+            let name = entry.file_name().to_str().ok().filter(|name| !name.starts_with('.'));
+            names.extend(name.map(String::from));
         }
         names.sort();
         Ok(names)

@@ -18,6 +18,7 @@ use lunfs_pool::verdict::{ARRIVING, LEFT};
 use lunfs_pool::{Member, tree};
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::text::encode;
+use lunfs_vm::libvirt::DirectFiles;
 
 use crate::domains;
 use crate::inventory::Kind;
@@ -31,6 +32,10 @@ pub struct Departure<'a> {
     /// It moves together with the images that it names, or that name it.
     pub is_in_chain: bool,
     pub limits: Limits,
+    /// The domains that do not keep it back.
+    pub forced_domains: &'a BTreeSet<String>,
+    /// What this machine's domains open directly, if that has just been read.
+    pub direct: Option<&'a DirectFiles>,
 }
 
 impl Departure<'_> {
@@ -45,7 +50,7 @@ impl Departure<'_> {
         // With both, the copy of an earlier move may be all that is left of another file.
         ensure!(!side.has(LEFT)?, "{}{LEFT} is an older file of that name", encode(name));
         if !limits.is_forced {
-            domains::ensure_not_direct(from, name)?;
+            domains::ensure_unused(from, name, self.direct, self.forced_domains)?;
         }
         match kind {
             Kind::Disk => self.admit_disk(&disk_on(from, name)?),

@@ -9,7 +9,7 @@
 //! | `inventory`, `checks` | the files of all members; what refuses the move of one |
 //! | [`manual`], [`plan`] | queue a move by hand; a drain or a balance |
 //! | `task`, `orphans`, [`worker`] | carry out this machine's share of the queues |
-//! | [`run`] | the loops of a drain, a balance and a periodic worker |
+//! | [`run`], [`periodic`] | the command of a drain or a balance; the timer of each machine |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -19,6 +19,7 @@ pub mod domains;
 mod inventory;
 pub mod manual;
 mod orphans;
+pub mod periodic;
 pub mod plan;
 mod planner;
 pub mod queue;
@@ -27,19 +28,10 @@ pub mod run;
 mod task;
 pub mod worker;
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-
 use anyhow::Result;
 use lunfs_pool::{Member, Pool};
 
 use self::remains::Obstacle;
 
-/// How to ask the users of a pool whose files and records cannot simply move. They are above this
-/// crate, since they look names up in it.
-pub struct Tenants {
-    /// The files that this machine's VMs would not find after a move, each with the name of one.
-    pub direct_files: fn() -> BTreeMap<PathBuf, String>,
-    /// What those users keep on a member besides files.
-    pub obstacles: fn(&Pool, &Member) -> Result<Vec<Obstacle>>,
-}
+/// Asks HA what it keeps on a member. HA is above this crate, since it reports its obstacles here.
+pub type Tenants = fn(&Pool, &Member) -> Result<Vec<Obstacle>>;

@@ -14,6 +14,7 @@ use lunfs_pool::{Member, Pool, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
 use lunfs_terminal::size::Size;
+use lunfs_vm::libvirt::{DirectFiles, direct_files};
 
 use crate::Tenants;
 use crate::checks::{Departure, ensure_same_hosts, hosts_without};
@@ -73,6 +74,8 @@ pub struct Orders {
     pub limits: Limits,
     /// The directories whose files move although they belong to no VM, by their names.
     pub included: BTreeSet<String>,
+    /// The domains whose files move although they open them directly.
+    pub forced_domains: BTreeSet<String>,
 }
 
 /// The part of a plan for one member.
@@ -90,6 +93,8 @@ pub struct Plan<'p> {
     is_drain: bool,
     /// By the positions of the members.
     shares: Vec<Share>,
+    /// What this machine's domains open directly. A dry run has not published it.
+    direct: DirectFiles,
 }
 
 impl<'p> Plan<'p> {
@@ -98,15 +103,17 @@ impl<'p> Plan<'p> {
         pool.ensure_complete()?;
         let share = |member| {
             let stored = || {
-                Queue::of(member).map(|Queue { limits, included, .. }| Orders { limits, included })
+                let Queue { limits, included, forced_domains, .. } = Queue::of(member)?;
+                anyhow::Ok(Orders { limits, included, forced_domains })
             };
             Ok(Share { orders: orders.cloned().map_or_else(stored, Ok)?, ..Share::default() })
         };
-        Ok(Plan { pool, is_drain, shares: pool.members.iter().map(share).collect::<Result<_>>()? })
+        let shares = pool.members.iter().map(share).collect::<Result<_>>()?;
+        Ok(Plan { pool, is_drain, shares, direct: direct_files() })
     }
 
     /// The plan that empties all draining members.
-    pub fn drain(pool: &'p Pool, tenants: &Tenants, orders: Option<&Orders>) -> Result<Plan<'p>> {
+    pub fn drain(pool: &'p Pool, tenants: Tenants, orders: Option<&Orders>) -> Result<Plan<'p>> {
         let (mut plan, mut has_files) = (Plan::empty(pool, true, orders)?, false);
         for (member, share) in
             pool.members.iter().zip(&mut plan.shares).filter(|(member, _)| member.is_draining)
@@ -131,12 +138,15 @@ impl<'p> Plan<'p> {
     }
 
     /// The plan that evens out the members. It moves only disks that are in no backing chain, and
-    /// none of the `spared` paths.
+    /// none of the `spared` paths, or of those that domains open directly.
     pub fn balance(pool: &'p Pool, spared: &BTreeSet<PathBuf>, limits: Limits) -> Result<Plan<'p>> {
         let mut plan = Plan::empty(pool, false, Some(&Orders { limits, ..Orders::default() }))?;
         let mut all = Inventory::take(pool, &[])?;
         for entry in &mut all.entries {
-            let is_spared = entry.path.ancestors().any(|path| spared.contains(path));
+            let is_spared = entry
+                .path
+                .ancestors()
+                .any(|path| spared.contains(path) || plan.direct.contains_key(path));
             entry.item.is_pinned |= entry.kind != Kind::Disk || entry.after.is_some() || is_spared;
         }
         let targets = plan.choose(&mut all, planner::balance)?;
@@ -207,9 +217,16 @@ impl<'p> Plan<'p> {
 
     fn departure<'e>(&'e self, entry: &'e Entry) -> Departure<'e> {
         let Entry { name, kind, item, after, .. } = entry;
-        let (from, limits) =
-            (&self.pool.members[item.member], self.shares[item.member].orders.limits);
-        Departure { from, name, kind: *kind, is_in_chain: after.is_some(), limits }
+        let orders = &self.shares[item.member].orders;
+        Departure {
+            from: &self.pool.members[item.member],
+            name,
+            kind: *kind,
+            is_in_chain: after.is_some(),
+            limits: orders.limits,
+            forced_domains: &orders.forced_domains,
+            direct: Some(&self.direct),
+        }
     }
 
     /// Notes the obstacle of a file, or else its growth on a volume with this unit.
@@ -315,8 +332,9 @@ impl<'p> Plan<'p> {
                 queue.replace(moves.collect(), since_ms);
                 queue.planned_ms = now_ms();
                 queue.obstacles = share.obstacles.len();
-                (queue.limits, queue.included) =
-                    (share.orders.limits, share.orders.included.clone());
+                queue.limits = share.orders.limits;
+                queue.included.clone_from(&share.orders.included);
+                queue.forced_domains.clone_from(&share.orders.forced_domains);
             })
             .context("cannot store the plan (a full member needs a few MiB, or `lunfs grow`)")?;
             if member.is_draining && share.moves.is_empty() {

@@ -12,6 +12,8 @@ use lunfs_pool::Member;
 use lunfs_rules::Stored;
 use serde::{Deserialize, Serialize};
 
+use crate::domains::Users;
+
 const FILE: &str = "moves";
 /// The part of the queue that 0.5.0 does not know, and would drop when it rewrites [`FILE`].
 const EXTENSION: &str = "moves-2";
@@ -36,6 +38,12 @@ pub struct Queue {
     /// The directories whose files move although they belong to no VM.
     #[serde(skip)]
     pub included: BTreeSet<String>,
+    /// By host: the domains behind each entry of `direct`.
+    #[serde(skip)]
+    pub users: BTreeMap<String, Users>,
+    /// The domains whose files in `direct` move all the same.
+    #[serde(skip)]
+    pub forced_domains: BTreeSet<String>,
     /// The entries, in their order.
     pub moves: Vec<Move>,
 }
@@ -121,6 +129,10 @@ impl Move {
 #[serde(default)]
 struct Extension {
     included: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    forced_domains: BTreeSet<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    users: BTreeMap<String, Users>,
     /// The entries that belong to no plan.
     moves: Vec<Move>,
 }
@@ -160,7 +172,12 @@ impl Queue {
             queue.extend(old.clone());
             change(queue);
             let moves = queue.moves.extract_if(.., |entry| !entry.is_planned()).collect();
-            let new = Extension { included: queue.included.clone(), moves };
+            let new = Extension {
+                included: queue.included.clone(),
+                forced_domains: queue.forced_domains.clone(),
+                users: queue.users.clone(),
+                moves,
+            };
             // First: after a crash in between, an entry is in both records instead of none.
             if new != old {
                 extensions.update(EXTENSION, |stored| Ok(std::mem::replace(stored, new)))?;
@@ -169,10 +186,12 @@ impl Queue {
         })
     }
 
-    fn extend(&mut self, Extension { included, moves }: Extension) {
+    fn extend(&mut self, Extension { included, forced_domains, users, moves }: Extension) {
         self.moves.retain(|planned| !moves.iter().any(|other| other.is(planned)));
         self.moves.splice(..0, moves);
         self.included = included;
+        self.forced_domains = forced_domains;
+        self.users = users;
     }
 
     /// Changes an entry, if it still exists.

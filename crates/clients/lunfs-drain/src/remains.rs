@@ -31,7 +31,7 @@ record! {
 }
 
 /// The obstacles on a member that are no files of the pool.
-pub fn besides_files(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<Vec<Obstacle>> {
+pub fn besides_files(pool: &Pool, member: &Member, tenants: Tenants) -> Result<Vec<Obstacle>> {
     let (point, mut all) = (encode(&member.point), Vec::new());
     for (name, why) in PRIVATE {
         if let Some(dir) = tree::directory(member.mount()?, Path::new(name))?
@@ -40,7 +40,7 @@ pub fn besides_files(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<
             all.push(Obstacle { path: format!("{point}/{name}"), why: why.into() });
         }
     }
-    all.extend((tenants.obstacles)(pool, member)?);
+    all.extend(tenants(pool, member)?);
     Ok(all)
 }
 
@@ -60,7 +60,7 @@ pub fn keep_directories(pool: &Pool, member: &Member) -> Result<()> {
 }
 
 /// Fails if a member has anything but directories, and keeps those for the pool.
-pub fn prepare_removal(pool: &Pool, member: &Member, tenants: &Tenants) -> Result<()> {
+pub fn prepare_removal(pool: &Pool, member: &Member, tenants: Tenants) -> Result<()> {
     let point = encode(&member.point);
     let mut files = tree::walk(member.mount()?)?;
     // Its readers go on, and only keep the volume from being unmounted.

@@ -1,23 +1,25 @@
-//! The loops of a drain, a balance and a periodic worker: plan, store the plan, make this machine's
-//! moves, and wait for those of the other machines.
+//! The command of a drain or a balance: it plans, stores the plan, makes this machine's moves, and
+//! waits for those of the other machines.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use lunfs_api::record;
 use lunfs_client::location::shown;
-use lunfs_pool::{Member, Pool, membership};
+use lunfs_pool::{Pool, membership};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
+use lunfs_vm::libvirt::direct_files;
 
 use crate::checks::ensure_same_hosts;
+use crate::domains;
 use crate::plan::{MoveRow, Orders, Plan};
 use crate::queue::{Limits, Move, Queue};
 use crate::remains::Obstacle;
-use crate::worker::{Pass, RETRY_MS, Worker, note_backlog, with_rescue};
+use crate::worker::{Pass, Worker, note_backlog};
 
 /// The bounds of the time between two passes that find work only for other machines.
 const POLL_MIN: Duration = Duration::from_millis(250);
@@ -69,32 +71,55 @@ impl<'a> Run<'a> {
 
     /// Moves the files off the members at these mount points.
     pub fn drain(mut self, points: &[PathBuf], orders: &Orders) -> Result<Report> {
-        let tenants = self.worker.tenants;
         if !orders.limits.is_forced {
-            self.ensure_no_direct_files(points)?;
             self.ensure_common_target(points)?;
+        }
+        // Before the members drain: a worker of another machine may then move any other file.
+        if self.mode != Mode::DryRun {
+            let direct = direct_files();
+            for member in self.pool.members.iter().filter(|member| points.contains(&member.point)) {
+                domains::publish(member, &direct)?;
+            }
         }
         // Before the plan: after a crash in between, a worker makes that.
         let volumes = self.set_draining(points, true)?;
         for round in 0..ROUNDS_MAX {
-            let pool = self.pool.clone();
-            let is_draining =
-                |volume: &String| pool.member(volume).is_none_or(|member| member.is_draining);
-            ensure!(volumes.iter().all(is_draining), "another command has called the drain off");
-            let moved_before = self.report.moved.len();
-            let plan = Plan::drain(&pool, tenants, Some(orders))?;
-            self.execute(&plan)?;
-            // Only a plan without moves proves that the members are empty.
-            let is_stuck = round > 0 && self.report.moved.len() == moved_before;
-            let has_failures = self.report.obstacles.len() > plan.obstacles().len();
-            if is_stuck && !has_failures && self.report.pending.is_empty() {
-                self.report.pending = Plan::drain(&pool, tenants, Some(orders))?.rows();
-            }
-            if plan.rows().is_empty() || is_stuck || !self.report.pending.is_empty() {
+            self.ensure_draining(&volumes)?;
+            if !self.drain_round(orders, round == 0)? {
                 break;
             }
         }
         self.end()
+    }
+
+    fn ensure_draining(&self, volumes: &[String]) -> Result<()> {
+        let mut members = volumes.iter().filter_map(|volume| self.pool.member(volume));
+        ensure!(
+            members.all(|member| member.is_draining),
+            "another command has called the drain off"
+        );
+        Ok(())
+    }
+
+    /// Makes one plan of a drain, and follows it. Returns whether a further plan may move more:
+    /// only a plan without moves proves that the members are empty.
+    fn drain_round(&mut self, orders: &Orders, is_first: bool) -> Result<bool> {
+        let pool = self.pool.clone();
+        let plan = Plan::drain(&pool, self.worker.tenants, Some(orders))?;
+        let moved_before = self.report.moved.len();
+        self.execute(&plan)?;
+        if !self.report.pending.is_empty() {
+            return Ok(false);
+        }
+        if is_first || self.report.moved.len() > moved_before {
+            return Ok(!plan.rows().is_empty());
+        }
+        // Nothing has moved. Unless failures explain that, the report says what is still to move.
+        let has_failures = self.report.obstacles.len() > plan.obstacles().len();
+        if !has_failures {
+            self.report.pending = Plan::drain(&pool, self.worker.tenants, Some(orders))?.rows();
+        }
+        Ok(false)
     }
 
     /// Lets the members at these mount points take files again. Moves that are running go on.
@@ -111,10 +136,9 @@ impl<'a> Run<'a> {
         if queued.iter().any(|(entry, _)| entry.failure.is_none()) {
             return self.resume(queued);
         }
-        let failed = queued
-            .iter()
-            .map(|(entry, row)| decode(&format!("{}/{}", row.from, entry.name)).into());
-        let spared = failed.chain((self.worker.tenants.direct_files)().into_keys()).collect();
+        // All that is queued has failed, and the new plan chooses other files.
+        let path_of = |entry: &Move, row: &MoveRow| decode(&format!("{}/{}", row.from, entry.name));
+        let spared = queued.iter().map(|(entry, row)| path_of(entry, row).into()).collect();
         self.execute(&Plan::balance(&pool, &spared, limits)?)?;
         self.end()
     }
@@ -134,18 +158,6 @@ impl<'a> Run<'a> {
         self.report.pending = pending.map(|(_, row)| row).collect();
         self.follow()?;
         self.end()
-    }
-
-    fn ensure_no_direct_files(&self, points: &[PathBuf]) -> Result<()> {
-        let mut direct = (self.worker.tenants.direct_files)();
-        direct.retain(|path, _| points.iter().any(|point| path.starts_with(point)));
-        let Some(first) = direct.keys().next().map(shown) else { return Ok(()) };
-        let names = Vec::from_iter(BTreeSet::from_iter(direct.into_values())).join(", ");
-        bail!(
-            "these domains would not find their files, such as {first}, after a move: {names}; \
-             nothing was done. Switch them with `lunfs libvirt-xml`, on every machine, or add \
-             --force"
-        )
     }
 
     /// Fails if no member that could take the files is mounted by all hosts of those that drain.
@@ -187,38 +199,37 @@ impl<'a> Run<'a> {
 
     /// Makes this machine's moves, and waits for those of the others.
     fn follow(&mut self) -> Result<()> {
+        let Mode::Wait(timeout) = self.mode else { return Ok(()) };
         let mut last_progress = Instant::now();
         let mut named_hosts = BTreeSet::new();
         let mut awaited = Vec::from_iter(queued(&self.pool)?.into_iter().map(|(_, row)| row));
-        let Mode::Wait(timeout) = self.mode else { return Ok(()) };
         loop {
             self.pool = self.pool.reload()?;
             self.pool.ensure_complete()?;
-            let Pass { mut done, pending, is_busy, failed, lingering } =
-                self.worker.pass(&self.pool)?;
-            self.report.still_read = lingering;
-            awaited.retain(|row| done.iter().chain(&pending).all(|other| other.name != row.name));
-            done.extend(awaited.into_iter().filter(has_arrived).inspect(self.worker.report));
-            if is_busy || !done.is_empty() {
+            let pass = self.worker.pass(&self.pool)?;
+            let by_others = moved_by_others(awaited, &pass);
+            by_others.iter().for_each(self.worker.report);
+            if pass.is_busy || !pass.done.is_empty() || !by_others.is_empty() {
                 last_progress = Instant::now();
             }
-            self.report.moved.extend(done);
-            for MoveRow { host, name, .. } in &pending {
-                if let Some(host) = host
-                    && named_hosts.insert(host.clone())
-                {
-                    errln!("waiting for `lunfs pool work` on host {host}, which has {name}");
-                }
-            }
-            if pending.is_empty() || (!is_busy && last_progress.elapsed() >= timeout) {
-                self.report.pending = pending;
-                self.report.obstacles.extend(failed);
+            self.report.moved.extend(pass.done.into_iter().chain(by_others));
+            self.report.still_read = pass.lingering;
+            name_awaited_hosts(&pass.pending, &mut named_hosts);
+            let has_timed_out = !pass.is_busy && last_progress.elapsed() >= timeout;
+            if pass.pending.is_empty() || has_timed_out {
+                self.report.pending = pass.pending;
+                self.report.obstacles.extend(pass.failed);
                 return Ok(());
             }
-            awaited = pending;
-            let age = Duration::from_millis(now_ms().abs_diff(self.worker.since_ms));
-            std::thread::sleep((age / 10).clamp(POLL_MIN, POLL_MAX));
+            awaited = pass.pending;
+            self.sleep();
         }
+    }
+
+    /// Waits for a tenth of the time that this run has taken so far.
+    fn sleep(&self) {
+        let age = Duration::from_millis(now_ms().abs_diff(self.worker.since_ms));
+        std::thread::sleep((age / 10).clamp(POLL_MIN, POLL_MAX));
     }
 
     fn end(self) -> Result<Report> {
@@ -245,52 +256,21 @@ fn has_arrived(row: &MoveRow) -> bool {
     named.find().is_ok_and(|(located, _)| Some(shown(located.point)) == row.to)
 }
 
-/// Makes this machine's share of the queued moves of all volumes, and renews the plans of drains.
-/// Returns whether it could go through all queues; each that it could not is named on stderr.
-pub fn work(worker: &Worker<'_>, report: &mut Report) -> Result<bool> {
-    let pools = lunfs_pool::all()?;
-    let mut others = lunfs_pool::writable_volumes()?;
-    others.retain(|volume| pools.iter().all(|pool| pool.member(&volume.volume).is_none()));
-    let mut failures = Vec::new();
-    with_rescue(worker, || {
-        for volume in &others {
-            let mut pass = Pass::default();
-            let result = worker.go_through(None, volume, &mut pass);
-            failures.extend(result.with_context(|| shown(&volume.point)).err());
-            report.moved.extend(pass.done);
-            report.obstacles.extend(pass.failed);
-        }
-        for pool in &pools {
-            let result = pass_and_plan(pool, worker, report);
-            failures.extend(result.with_context(|| format!("the pool {}", pool.record.name)).err());
-        }
-    });
-    failures.iter().for_each(|why| errln!("{why:#}"));
-    Ok(failures.is_empty())
+/// The awaited moves that have left the queue without this machine's pass, and have arrived.
+fn moved_by_others(mut awaited: Vec<MoveRow>, pass: &Pass) -> Vec<MoveRow> {
+    let is_in_pass =
+        |row: &MoveRow| pass.done.iter().chain(&pass.pending).any(|other| other.name == row.name);
+    awaited.retain(|row| !is_in_pass(row) && has_arrived(row));
+    awaited
 }
 
-/// `report` also gets the moves before a failure.
-fn pass_and_plan(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Result<()> {
-    // Before a new plan, which takes time: a guest may wait for the end of a move.
-    let mut pass = worker.pass(pool)?;
-    let pool = &pool.reload()?;
-    let is_drained = !pass.done.is_empty() && pass.pending.is_empty();
-    let is_due = |queue: Queue| is_drained || queue.planned_ms.abs_diff(now_ms()) > RETRY_MS;
-    // Each pass reports a queue that it cannot read.
-    let needs_plan = |member: &Member| member.is_draining && Queue::of(member).is_ok_and(is_due);
-    let is_writable = |member: &Member| member.mount().is_ok_and(|mount| !mount.is_read_only());
-    let may_plan = pool.members.iter().all(is_writable);
-    report.moved.append(&mut pass.done);
-    if may_plan {
-        pool.complete_change()?;
+/// Says once for each host that a move waits for its worker.
+fn name_awaited_hosts(pending: &[MoveRow], named: &mut BTreeSet<String>) {
+    for MoveRow { host, name, .. } in pending {
+        if let Some(host) = host
+            && named.insert(host.clone())
+        {
+            errln!("waiting for `lunfs pool work` on host {host}, which has {name}");
+        }
     }
-    if may_plan && pool.members.iter().any(needs_plan) {
-        Plan::drain(pool, worker.tenants, None)?.store(worker.since_ms)?;
-        pass = worker.pass(pool)?;
-    }
-    report.moved.extend(pass.done);
-    report.pending.extend(pass.pending);
-    report.obstacles.extend(pass.failed);
-    report.still_read.extend(pass.lingering);
-    Ok(())
 }

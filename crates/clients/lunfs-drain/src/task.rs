@@ -219,7 +219,10 @@ impl Task<'_> {
         if user.is_some() || self.awaits_base(to)? {
             return Ok(Outcome::Waits(user));
         }
-        let departure = Departure { from, name, kind, is_in_chain: entry.after.is_some(), limits };
+        let is_in_chain = entry.after.is_some();
+        let forced_domains = &Queue::of(from)?.forced_domains;
+        let departure =
+            Departure { from, name, kind, is_in_chain, limits, forced_domains, direct: None };
         if let Some(user) = departure.admit()? {
             return Ok(Outcome::Waits(Some(user)));
         }

@@ -20,6 +20,7 @@ use lunfs_pool::verdict::LEFT;
 use lunfs_pool::{Backlog, Member, Pool, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
+use lunfs_vm::libvirt::direct_files;
 
 use crate::plan::MoveRow;
 use crate::queue::{FAILURE_MAX, Move, Queue};
@@ -36,7 +37,7 @@ pub struct Worker<'a> {
     /// How it copies.
     pub options: &'a Options,
     /// The users whose files must stay.
-    pub tenants: &'a Tenants,
+    pub tenants: Tenants,
     /// Moves that have failed before this time are tried again.
     pub since_ms: u64,
     /// Learns of each move that this worker has made.
@@ -63,7 +64,7 @@ impl Worker<'_> {
     pub fn pass(&self, pool: &Pool) -> Result<Pass> {
         let mut pass = Pass::default();
         // Only if all members answer: the paths of domains may lead to one that hangs.
-        let direct = pool.ensure_complete().map(|()| (self.tenants.direct_files)());
+        let direct = pool.ensure_complete().map(|()| direct_files());
         note_backlog(pool);
         let is_writable =
             |member: &&Member| member.mount().is_ok_and(|mount| !mount.is_read_only());

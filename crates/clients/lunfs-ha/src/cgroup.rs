@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result};
+use lunfs_client::process::{Families, Process};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
-
-use crate::process::{Families, Process};
 
 /// Where cgroup2 is mounted: alone, or beside the hierarchies of version 1.
 const ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];

@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_client::location::mounted_at;
+use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::{Mode, Outcome};
 use lunfs_rules::ha::records::{Needs, Table, Wanted, Workload};
 use lunfs_rules::ha::rehoming::NewHome;
+use lunfs_rules::quoted;
 use lunfs_sys::text::decode;
+use lunfs_vm::libvirt::{Domain, Xml};
 
-use crate::definition::Xml;
 use crate::locks::{self, Claim, Request};
 use crate::merge::{self, Seen};
 use crate::site::{Launch, Site};
 use crate::storage::Volumes;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{self, Fact, Target, Ticket};
-use crate::virsh::Domain;
 use crate::{guard, markers, snapshots, view};
 
 /// The longest time between the two hooks of an incoming migration.
@@ -79,9 +80,21 @@ pub(crate) fn refusal(name: &str, stored: &Definition, needs: &Needs) -> Option<
     stored.refusal(name).or_else(|| {
         let device = needs.unfenced.first().filter(|_| needs.allows_unfenced == Some(false))?;
         Some(format!(
-            "nothing fences {device}; allow it with `lunfs ha add {name} --unfenced-devices`"
+            "nothing fences {device}; allow it with `lunfs ha add {} --unfenced-devices`",
+            quoted(name)
         ))
     })
+}
+
+/// Why this machine must not boot a domain: libvirt would silently give it a new TPM or new UEFI
+/// variables. A live migration brings both along.
+pub(crate) fn missing_state(name: &str, needs: &Needs) -> Option<Cause> {
+    let file = needs.required_state().find(|file| !Path::new(&decode(file)).exists())?;
+    let text = format!(
+        "this machine lacks its state {file}; `lunfs ha add {} --local-state` starts it without",
+        quoted(name)
+    );
+    Some(Cause::new(Kind::NoFile, text))
 }
 
 /// Does libvirt's operation for a domain, if that is under HA. An error refuses its start.
@@ -108,7 +121,9 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         }
         "restore" if workload_of(&site, &domain, &xml)?.is_some() => bail!(
             "{name} is under HA, and may have run elsewhere since its memory was saved; run \
-             `lunfs ha start {name}`. `virsh managedsave-remove {name}` discards a managed save"
+             `lunfs ha start {}`. {}",
+            quoted(name),
+            domain.how_to_discard_save()
         ),
         "release" => {
             tickets(&site, &domain)?.iter().try_for_each(|ticket| release(&site, ticket, call))
@@ -154,7 +169,8 @@ fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     ensure!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
         "{name} is under HA as {old}, and this definition may have old disks; run `lunfs ha start \
-         {old}`. docs/ha.md says how to rename a workload"
+         {}`. docs/ha.md says how to rename a workload",
+        quoted(&old)
     );
     Ok(())
 }
@@ -181,7 +197,8 @@ fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Wor
     ensure!(
         xml.disks().values().all(|chain| !images.contains(&chain[0])),
         "{name} has a disk of the workload {name}, but not its UUID; undefine it here, and run \
-         `lunfs ha start {name}`"
+         `lunfs ha start {}`",
+        quoted(name)
     );
     Ok(None)
 }
@@ -211,7 +228,8 @@ impl Start<'_> {
         }
         ensure!(
             is_incoming || self.workload.wanted == Wanted::Started,
-            "{name} is under HA, and is to be stopped; start it with `lunfs ha start {name}`"
+            "{name} is under HA, and is to be stopped; start it with `lunfs ha start {}`",
+            quoted(name)
         );
         let claim = self.take_lock(last, is_incoming)?;
         let started = || {
@@ -257,8 +275,8 @@ impl Start<'_> {
         let (name, stored) = (&self.domain.name, merge::update_idle(self.site, self.domain)?);
         let mut needs = self.site.catalog()?.needs.remove(name).unwrap_or_default();
         needs.local.clear();
-        let obstacle = || Volumes::default().obstacle(None, &needs).map(|cause| cause.text);
-        if let Some(why) = refusal(name, &stored, &needs).or_else(obstacle) {
+        let obstacle = || Volumes::default().obstacle(None, &needs).or(missing_state(name, &needs));
+        if let Some(why) = refusal(name, &stored, &needs).or_else(|| Some(obstacle()?.text)) {
             bail!("{name} is under HA, and {why}");
         }
         merge::admit(self.domain, &stored, self.xml)

@@ -12,10 +12,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `process`, `definition` | processes; a domain's XML |
-//! | `mount_points`, `attach` | the volumes of this machine; the exports of a VM's files |
-//! | `cgroup`, `virsh` | the processes of a command; libvirt's client and files |
-//! | `manager` | the commands of other VM managers |
+//! | `mount_points`, `cgroup` | the volumes of this machine; the processes of a command |
+//! | `domain_lock` | orders the comparisons of a domain with its records |
 //! | `site`, `ticket` | a mount point and its daemon; an order to the guard |
 //! | `table`, `reaper` | the stored state of HA; the parent of a guarded command |
 //! | `machines` | the reports and rosters, of which only changed ones are read again |
@@ -24,34 +22,28 @@
 //! | `guard` | the process that freezes, kills and observes |
 //! | `locks` | taking and releasing a named lock |
 //! | `view`, `markers` | reading the state of HA; what libvirt's hook knows of it |
-//! | `pools` | what libvirt and HA have on the members of a pool |
+//! | `pools` | what HA has on the members of a pool |
 //! | `domains` | libvirt's hook |
 //! | `rehoming` | moves workloads to the records of another volume |
 //! | `agent` | starts, stops and moves the workloads of one machine |
-//! | `guarded`, `libvirt` | a command under a named lock; the exports of a domain |
-//! | `autostart` | starts the guests that have lacked a volume at boot |
+//! | `guarded` | a command under a named lock |
 //! | `admin` | what `lunfs ha` changes |
 
 #![forbid(unsafe_code)]
 
 pub mod admin;
 pub mod agent;
-pub mod attach;
-pub mod autostart;
 pub mod cgroup;
-pub mod definition;
+mod domain_lock;
 pub mod domains;
 pub mod guard;
 pub mod guarded;
-pub mod libvirt;
 pub mod locks;
 mod machines;
-pub mod manager;
 pub mod markers;
 pub mod merge;
 pub mod mount_points;
 pub mod pools;
-mod process;
 pub mod reaper;
 pub mod rehoming;
 pub mod site;
@@ -60,4 +52,3 @@ pub mod storage;
 pub mod table;
 pub mod ticket;
 pub mod view;
-pub mod virsh;

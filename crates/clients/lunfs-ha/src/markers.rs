@@ -5,13 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use lunfs_client::local_files::{names_in, read_note};
 use lunfs_rules::ha::records::Table;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::text::{decode, encode};
+use lunfs_vm::libvirt::Domain;
 
 use crate::site::Site;
 use crate::view;
-use crate::virsh::{Domain, names_in, read_note};
 
 /// A file for each domain, with its mount point.
 const NAMES: &str = "/var/lib/lunfs/ha";
@@ -26,6 +27,11 @@ pub(crate) fn path_of(name: &str) -> PathBuf {
 /// The mount point of the workload with this name, if it is under HA.
 pub(crate) fn point_of(name: &str) -> Result<Option<PathBuf>> {
     Ok(read_note(&path_of(name))?.map(|text| decode(&text).into()))
+}
+
+/// Whether a domain of this name is under HA.
+pub fn is_marked(name: &str) -> Result<bool> {
+    Ok(point_of(name)?.is_some())
 }
 
 /// The name that a workload with this UUID has or had.

@@ -7,17 +7,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use lunfs_client::local_files;
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
 use lunfs_rules::ha::lock::{Entry, Record};
+use lunfs_rules::quoted;
 use lunfs_sys::replace::{Outlives, replace};
+use lunfs_vm::libvirt::{self, Domain, Xml};
 
-use crate::definition::Xml;
+use crate::domain_lock::DomainLock;
 use crate::site::Site;
 use crate::snapshots;
 use crate::storage::{Storage, Volumes};
 use crate::table::{Definition, lock_of};
 use crate::ticket::{Fact, Ticket};
-use crate::virsh::{self, DEFINED, Domain, DomainLock};
 
 /// A file for each domain, with the [`Origin`] of libvirt's config.
 const ORIGINS: &str = "/var/lib/lunfs/definitions";
@@ -61,7 +63,9 @@ impl<'d> Local<'d> {
 
     /// `None`: nothing was noted, or a crash has torn the file.
     fn origin(&self, stored: &Version) -> Result<Option<Origin>> {
-        let Some(text) = virsh::read_note(&origin_of(&self.domain.name))? else { return Ok(None) };
+        let Some(text) = local_files::read_note(&origin_of(&self.domain.name))? else {
+            return Ok(None);
+        };
         // 0.4.0 has noted only the checksum of the stored definition.
         let is_old = text == format!("{:08x}", stored.sum);
         Ok(if is_old {
@@ -135,10 +139,9 @@ impl<'d> Local<'d> {
 /// apart.
 pub(crate) fn is_reverting(ticket: &Ticket, domain: &Domain, settle: Duration) -> bool {
     let Some(began) = ticket.noted(Fact::Reverting) else { return false };
-    let saved = |path| virsh::modified(path).filter(|at| *at > began);
-    let is_settled =
-        saved(domain.snapshots()).is_some_and(|at| at.elapsed().unwrap_or(settle) >= settle);
-    let has_ended = is_settled || saved(domain.file(DEFINED, "xml")).is_some();
+    let is_settled = local_files::modified(domain.snapshots())
+        .is_some_and(|at| at > began && at.elapsed().unwrap_or(settle) >= settle);
+    let has_ended = is_settled || domain.config_saved().is_some_and(|at| at > began);
     !has_ended && began.elapsed().is_ok_and(|age| age < REVERT_MAX)
 }
 
@@ -303,7 +306,7 @@ pub fn replace_stored(site: &Site, domain: &Domain, xml: &str) -> Result<()> {
 
 /// Gives this machine's libvirt the stored definition.
 pub(crate) fn define(domain: &Domain, stored: &Definition) -> Result<()> {
-    virsh::run(&["define", "/dev/stdin"], &stored.xml)?;
+    libvirt::define(&stored.xml)?;
     Local::lock(domain)?.note_equal(&stored.xml)
 }
 
@@ -334,9 +337,10 @@ pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) ->
         Err(Refusal::Disk(target)) => format!("has another disk as {target}"),
         Err(Refusal::Outdated) => "may be older".into(),
     };
+    let word = quoted(name);
     bail!(
         "{name} is under HA, and its definition on this machine {why} than the stored one; start \
-         that with `lunfs ha start {name}`, or replace it with `lunfs ha add --redefine {name}`"
+         that with `lunfs ha start {word}`, or replace it with `lunfs ha add --redefine {word}`"
     )
 }
 

@@ -9,18 +9,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_client::wait::poll;
 use lunfs_rules::ha::lock::{Mode, Outcome, Record};
-use lunfs_rules::ha::records::{AGENT_VERSION, Report, Table, Workload};
+use lunfs_rules::ha::records::{KNOWS_CATALOG, Report, Table, Workload};
 use lunfs_rules::ha::rehoming::{NewHome, RehomingStep, steps};
 use lunfs_rules::ha::view::View;
 use lunfs_sys::text::{decode, encode};
+use lunfs_vm::libvirt::Domain;
 
 use crate::cgroup::Cgroup;
+use crate::domain_lock::DomainLock;
 use crate::locks::{self, Claim, Request};
 use crate::site::Site;
 use crate::snapshots::Snapshots;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{self, Fact, Target, Ticket};
-use crate::virsh::{Domain, DomainLock};
 use crate::{domains, markers, view};
 
 /// How long the guard may take to follow a new ticket, or to release an old one.
@@ -87,7 +88,7 @@ fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
         for name in reports.names()? {
             let Report { host, version, .. } = reports.read(&name)?;
             ensure!(
-                host.is_empty() || version >= AGENT_VERSION,
+                host.is_empty() || version >= KNOWS_CATALOG,
                 "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was \
                  done"
             );

@@ -10,13 +10,14 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use lunfs_client::local_files;
 use lunfs_rules::Stored;
 use lunfs_sys::replace::{Outlives, replace};
+use lunfs_vm::libvirt::{Domain, Xml};
 use serde::{Deserialize, Serialize};
 
-use crate::definition::{Xml, child};
+use crate::domain_lock::DomainLock;
 use crate::site::Site;
-use crate::virsh::{self, Domain, DomainLock};
 
 /// A file for each domain, with its [`Origin`].
 const ORIGINS: &str = "/var/lib/lunfs/snapshots";
@@ -60,8 +61,7 @@ impl Stored for Snapshots {
 
 /// The text of an element of a snapshot, such as `parent/name`.
 fn field(snapshot: &str, path: &[&str]) -> Option<String> {
-    let xml = Xml::parse(snapshot).ok()?;
-    Some(path.iter().try_fold(xml.root(), |node, name| child(node, name))?.text()?.into())
+    Xml::parse(snapshot).ok()?.field(path).map(Into::into)
 }
 
 impl Snapshots {
@@ -74,8 +74,8 @@ impl Snapshots {
     /// is taken from `stored`, which may have the only intact copy.
     fn read(dir: &Path, stored: &Snapshots) -> Result<Snapshots> {
         let mut rest = Vec::new();
-        for name in virsh::names_in(dir, ".xml")? {
-            let Some(text) = virsh::read(&dir.join(format!("{name}.xml")))? else { continue };
+        for name in local_files::names_in(dir, ".xml")? {
+            let Some(text) = local_files::read(dir.join(format!("{name}.xml")))? else { continue };
             match Xml::parse(&text) {
                 Ok(xml) => rest.push(xml.without_comment().to_owned()),
                 Err(_) => {
@@ -111,18 +111,13 @@ impl Snapshots {
 
     fn delete(&self, domain: &Domain) -> Result<()> {
         for name in self.snapshots.iter().rev().filter_map(|snapshot| field(snapshot, &["name"])) {
-            domain.run("snapshot-delete", &["--metadata", "--snapshotname", &name], "")?;
+            domain.unlist_snapshot(&name)?;
         }
         Ok(())
     }
 
     fn define(&self, domain: &Domain) -> Result<()> {
-        for snapshot in &self.snapshots {
-            let is_current = field(snapshot, &["active"]).is_some_and(|active| active == "1");
-            let options = ["--redefine", "--xmlfile", "/dev/stdin", "--current"];
-            domain.run("snapshot-create", &options[..3 + usize::from(is_current)], snapshot)?;
-        }
-        Ok(())
+        self.snapshots.iter().try_for_each(|snapshot| domain.list_snapshot(snapshot))
     }
 }
 
@@ -168,7 +163,7 @@ fn decide(origin: Origin, stored: &Snapshots, local: &Snapshots) -> ListAction {
 }
 
 fn origin_of(domain: &Domain) -> Result<Origin> {
-    let text = virsh::read_note(&Path::new(ORIGINS).join(&domain.name))?;
+    let text = local_files::read_note(&Path::new(ORIGINS).join(&domain.name))?;
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
 }
 

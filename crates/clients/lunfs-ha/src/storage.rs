@@ -4,23 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lunfs_client::location::mounted_at;
 use lunfs_paths::resolve;
 use lunfs_pool::record::Record;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::Needs;
-use lunfs_sys::file_exports;
+use lunfs_sys::mount_table::mount_of;
 use lunfs_sys::text::{decode, encode};
+use lunfs_sys::{FILE_EXPORTS, file_exports};
+use lunfs_vm::libvirt::pools::{self, PoolKind};
+use lunfs_vm::libvirt::{Domain, Xml};
+use lunfs_vm::{Attachment, File, Role};
 
-use crate::attach::backing::chain_of;
-use crate::definition::{Layer, Place, Xml, child, exported_file};
 use crate::site::{Answer, ask};
-use crate::virsh::{self, Domain};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const LINKS_MAX: usize = 16;
+/// The other file systems on which all machines have the same files.
+const SHARED_FILE_SYSTEMS: [&str; 7] =
+    ["nfs", "nfs4", "cifs", "ceph", "fuse.glusterfs", "gfs2", "ocfs2"];
 
 /// What a domain uses.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +39,10 @@ pub struct Storage {
     pools: BTreeMap<String, String>,
     /// Devices, servers and the volumes of other pools, and whether the guest writes each.
     devices: BTreeMap<String, bool>,
+    /// The file of its UEFI variables.
+    variables: Option<String>,
+    /// The file or the device of its TPM.
+    tpm: Option<String>,
     /// The definition of one of its pools cannot be read.
     has_unread_pool: bool,
 }
@@ -42,41 +50,6 @@ pub struct Storage {
 /// The answers of this machine's mounts, each asked for once.
 #[derive(Default)]
 pub struct Volumes(BTreeMap<PathBuf, Answer>);
-
-/// What libvirt has under the name of a storage pool.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PoolKind {
-    /// Its volumes are the files of this directory.
-    Directory(String),
-    /// Its volumes are devices, or are on a server.
-    Other,
-    /// No domain can use its volumes here.
-    Undefined,
-}
-
-/// Reads the definition of a storage pool.
-pub(crate) fn pool_kind(name: &str) -> Result<PoolKind> {
-    let Some(text) = virsh::pool(name)? else { return Ok(PoolKind::Undefined) };
-    let xml = Xml::parse(&text).with_context(|| format!("cannot read libvirt's pool {name}"))?;
-    // The state of an active pool contains its definition.
-    let pool = child(xml.root(), "pool").unwrap_or(xml.root());
-    let is_directory = matches!(pool.attribute("type"), Some("dir" | "fs" | "netfs"));
-    let path = child(pool, "target").and_then(|target| child(target, "path")?.text());
-    Ok(path.filter(|_| is_directory).map_or(PoolKind::Other, |dir| PoolKind::Directory(dir.into())))
-}
-
-/// The backing files that only the headers of a domain's images name.
-pub(crate) fn unnamed_backing_files(xml: &Xml<'_>) -> Vec<String> {
-    let is_qcow2 = |node| {
-        child(node, "driver").is_some_and(|driver| driver.attribute("type") == Some("qcow2"))
-    };
-    let images = xml
-        .layers()
-        .filter(|layer| is_qcow2(layer.node) && child(layer.node, "backingStore").is_none());
-    // An image may be missing on this machine. Without its backing files, a start only fails.
-    let chains = images.filter_map(|image| chain_of(image.file()?).ok());
-    chains.flatten().map(|backing| backing.path).collect()
-}
 
 /// The mount point of the volume that has a file.
 fn point_of(file: &str) -> Result<Option<PathBuf>> {
@@ -91,7 +64,7 @@ fn point_of(file: &str) -> Result<Option<PathBuf>> {
 fn servers() -> BTreeMap<String, PathBuf> {
     let all = file_exports().unwrap_or_default().into_iter();
     all.filter_map(|export| {
-        Some((exported_file(export.point.to_str()?)?.into(), decode(&export.source).into()))
+        Some((resolve::name(&export.point).to_str()?.into(), decode(&export.source).into()))
     })
     .collect()
 }
@@ -118,6 +91,23 @@ fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
         .then(|| named.pool.path(&named.name))
 }
 
+/// Whether each machine has its own file at a path. After an error, that stays as it was known.
+fn is_local(file: &str, known: &Needs) -> bool {
+    let was_local = [&known.local_variables, &known.local_tpm].contains(&&Some(encode(file)));
+    let find = || {
+        let is_below = |point: &String| Path::new(file).starts_with(decode(point));
+        if !file.starts_with('/') || known.volumes.keys().any(is_below) {
+            return Ok(false);
+        }
+        if point_of(file)?.is_some() || name_in_pool(file, known).is_some() {
+            return Ok(false);
+        }
+        let mount = mount_of(&resolve::without_links(file.as_ref())?)?;
+        anyhow::Ok(mount.is_none_or(|mount| !SHARED_FILE_SYSTEMS.contains(&&*mount.kind)))
+    };
+    find().unwrap_or(was_local)
+}
+
 fn has_joined(pool: &Record, volume: &str) -> bool {
     pool.members.iter().chain(&pool.former).any(|entry| entry.volume == volume)
 }
@@ -134,72 +124,58 @@ fn remembered_pool(path: &Path) -> Option<Record> {
 impl Storage {
     /// Adds what a definition names.
     pub fn add(&mut self, xml: &Xml<'_>) {
-        let is_mirrored =
-            |layer: &Layer<'_>| layer.node.ancestors().any(|node| node.has_tag_name("mirror"));
-        xml.layers().filter(|layer| !is_mirrored(layer)).for_each(|layer| self.add_layer(&layer));
-        self.devices.extend(xml.scsi_devices().map(|name| (name, true)));
-    }
-
-    fn add_layer(&mut self, layer: &Layer<'_>) {
-        let disk = layer.node.ancestors().find(|node| node.has_tag_name("disk"));
-        let is_medium = !disk.and_then(Layer::of).is_some_and(|disk| disk.is_disk());
-        let is_written = layer.is_disk() && child(layer.node, "readonly").is_none();
-        let source = child(layer.node, "source");
-        let of_source = |name| source.and_then(|source| source.attribute(name));
-        let file = match layer.place {
-            Place::File(_) => layer.file().map(Into::into),
-            Place::Volume(pool, volume) => {
-                self.add_volume(pool, volume, pool_kind(pool), is_written)
-            }
-            Place::Socket(_) => None,
-            Place::Other => {
-                let name = ["dev", "name", "protocol", "type"].into_iter().find_map(of_source);
-                self.devices.extend(name.map(|name| (name.into(), is_written)));
-                None
-            }
-        };
-        self.exported.extend(layer.path().and_then(exported_file).map(Into::into));
-        // libvirt creates firmware variables and the state of a TPM.
-        let is_required = disk.is_some() && of_source("startupPolicy").is_none();
-        file.into_iter().for_each(|file| self.add_file(file, is_required, is_medium));
-    }
-
-    /// Adds a volume of a pool of libvirt. Returns its path, if it is a file.
-    fn add_volume(
-        &mut self,
-        pool: &str,
-        volume: &str,
-        kind: Result<PoolKind>,
-        is_written: bool,
-    ) -> Option<String> {
-        if let Ok(PoolKind::Directory(dir)) = &kind {
-            self.pools.insert(pool.into(), dir.clone());
-            return Some(format!("{dir}/{volume}"));
-        }
-        // A pool that cannot be read may have devices that nothing fences.
-        let is_usable = !matches!(kind, Ok(PoolKind::Undefined));
-        self.devices.insert(format!("{pool}/{volume}"), is_written && is_usable);
-        self.has_unread_pool |= kind.is_err();
-        None
+        xml.files().iter().for_each(|file| self.add_file(file));
     }
 
     /// Adds one file, such as a backing file that only an image names.
-    pub fn add_file(&mut self, file: String, is_required: bool, is_medium: bool) {
-        self.exported.extend(lunfs_pool::spelled(file.as_ref()).map(|_| file.clone()));
-        self.disks.extend((!is_medium).then(|| file.clone()));
-        self.files.insert(file, is_required);
+    pub fn add_file(&mut self, file: &File) {
+        let in_pool = || file.stored_as.iter().map(|(pool, volume)| format!("{pool}/{volume}"));
+        if let Attachment::Direct(path) | Attachment::Device(path) = &file.attachment {
+            match file.role {
+                Role::Variables => self.variables = Some(path.clone()),
+                Role::Tpm => self.tpm = Some(path.clone()),
+                _ => {}
+            }
+        }
+        match &file.attachment {
+            Attachment::Export(path) | Attachment::Direct(path) if file.role != Role::Other => {
+                self.add_path(file, path);
+            }
+            Attachment::Device(name) => drop(self.devices.insert(name.clone(), file.is_written)),
+            Attachment::Undefined => self.devices.extend(in_pool().map(|name| (name, false))),
+            // A pool that cannot be read may have devices that nothing fences.
+            Attachment::Unknown(_) => {
+                self.devices.extend(in_pool().map(|name| (name, file.is_written)));
+                self.has_unread_pool = true;
+            }
+            _ => {}
+        }
     }
 
-    /// All that is on no mounted volume.
+    fn add_path(&mut self, file: &File, path: &str) {
+        let is_exported = matches!(file.attachment, Attachment::Export(_));
+        if is_exported || lunfs_pool::spelled(path.as_ref()).is_some() {
+            self.exported.insert(path.into());
+        }
+        if matches!(file.role, Role::Disk | Role::Backing) {
+            self.disks.insert(path.into());
+        }
+        if let Some((pool, volume)) = &file.stored_as {
+            let prefix = if is_exported { FILE_EXPORTS } else { "" };
+            let dir = path.strip_suffix(&format!("/{volume}")).unwrap_or(path);
+            self.pools.insert(pool.clone(), format!("{prefix}{dir}"));
+        }
+        self.files.insert(path.into(), !file.is_optional && !file.role.is_state());
+    }
+
+    /// All that a start needs, and that is on no mounted volume.
     pub fn outside(&self) -> Vec<&String> {
-        self.files
-            .keys()
-            .filter(|file| {
-                !matches!(point_of(file), Ok(Some(_)))
-                    && name_in_pool(file, &Needs::default()).is_none()
-            })
-            .chain(self.devices.keys())
-            .collect()
+        let is_outside = |file: &&String| {
+            !matches!(point_of(file), Ok(Some(_)))
+                && name_in_pool(file, &Needs::default()).is_none()
+        };
+        let required = self.files.iter().filter(|(_, is_required)| **is_required);
+        required.map(|(file, _)| file).filter(is_outside).chain(self.devices.keys()).collect()
     }
 
     /// The mount points of the volumes that have its disks now.
@@ -226,6 +202,8 @@ impl Storage {
             local: BTreeSet::new(),
             pools: self.pools.clone(),
             unfenced: written.map(|(name, _)| name.clone()).collect(),
+            local_variables: self.variables.as_ref().filter(|file| is_local(file, old)).map(encode),
+            local_tpm: self.tpm.as_ref().filter(|file| is_local(file, old)).map(encode),
             ..old.clone()
         };
         let mut servers = servers();
@@ -351,12 +329,12 @@ impl Volumes {
         let fault =
             fault.or_else(|| needs.files.iter().find_map(|file| self.fault_in_pool(file, needs)));
         // A pool of the same name may have another file of the same name.
-        let mut pools = needs.pools.iter();
+        let mut needed = needs.pools.iter();
         let fault = fault.or_else(|| {
             let is_at = |pool: &str, dir: &str| {
-                pool_kind(pool).is_ok_and(|kind| kind == PoolKind::Directory(dir.into()))
+                pools::kind(pool).is_ok_and(|kind| kind == PoolKind::Directory(dir.into()))
             };
-            let (pool, dir) = pools.find(|(pool, dir)| !is_at(pool, dir))?;
+            let (pool, dir) = needed.find(|(pool, dir)| !is_at(pool, dir))?;
             Some(Cause::new(Kind::NoFile, format!("the pool {pool} is not the directory {dir}")))
         });
         // Under 0.4.0, another hook of libvirt may have provided a file.
@@ -370,11 +348,14 @@ impl Volumes {
 
 #[cfg(test)]
 mod tests {
-    use anyhow::anyhow;
     use lunfs_api::ha::Lease;
     use lunfs_harness::Scratch;
 
     use super::*;
+
+    fn disk(attachment: Attachment) -> File {
+        File { is_written: true, ..File::new(Role::Disk, attachment) }
+    }
 
     fn needs_with(identity: &str) -> Needs {
         Needs { volumes: [("/absent".into(), identity.into())].into(), ..Needs::default() }
@@ -387,7 +368,7 @@ mod tests {
         std::os::unix::fs::symlink("loop", dir.path().join("loop")).unwrap();
         let volumes = |name: &str| {
             let mut storage = Storage::default();
-            storage.add_file(encode(dir.path().join(name)), true, false);
+            storage.add_file(&disk(Attachment::Direct(encode(dir.path().join(name)))));
             storage.needs(&old, &mut Volumes::default()).volumes
         };
         assert_eq!(volumes("loop"), old.volumes);
@@ -397,21 +378,25 @@ mod tests {
     #[test]
     fn a_pool_that_cannot_be_read_is_unfenced_and_keeps_its_needs() {
         let old = Needs { pools: [("p".into(), "/absent".into())].into(), ..needs_with("v") };
-        let needs = |kind| {
+        let needs = |attachment| {
             let mut storage = Storage::default();
-            storage.add_volume("p", "disk", kind, true);
+            let stored_as = Some(("p".into(), "disk".into()));
+            storage.add_file(&File { stored_as, ..disk(attachment) });
             storage.needs(&old, &mut Volumes::default())
         };
-        assert_eq!(needs(Ok(PoolKind::Undefined)), Needs::default());
+        assert_eq!(needs(Attachment::Undefined), Needs::default());
         let unfenced = ["p/disk".into()].into();
-        assert_eq!(needs(Err(anyhow!("unreadable"))), Needs { unfenced, ..old.clone() });
+        assert_eq!(
+            needs(Attachment::Unknown("unreadable".into())),
+            Needs { unfenced, ..old.clone() }
+        );
     }
 
     /// After one time-out, a domain could start on any volume at that mount point for good.
     #[test]
     fn an_unknown_identity_is_asked_for_again_and_a_known_one_stays() {
         let mut storage = Storage::default();
-        storage.add_file("/absent/disk".into(), true, false);
+        storage.add_file(&disk(Attachment::Direct("/absent/disk".into())));
         let lease = Lease { volume: "new".into(), ..Lease::default() };
         let mut volumes = Volumes([("/absent".into(), Answer::Lease(lease, Instant(1)))].into());
         assert_eq!(storage.needs(&needs_with(""), &mut volumes), needs_with("new"));

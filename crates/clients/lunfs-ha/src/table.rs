@@ -1,21 +1,22 @@
 //! Where the state of HA is stored (docs/reference/format.md). Its types are those of
 //! `lunfs_rules::ha`.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use lunfs_client::records;
-use lunfs_rules::Stored;
 use lunfs_rules::ha::records::{Catalog, Table, Workload};
+use lunfs_rules::{Stored, quoted};
 use lunfs_sys::text::hex;
+use lunfs_vm::libvirt::{Domain, Xml};
 use serde::{Deserialize, Serialize};
 
-use crate::definition::Xml;
 use crate::site::Site;
-use crate::virsh::Domain;
 
 /// The names of the two records in `ha`.
 pub(crate) const TABLE: &str = "table";
 pub(crate) const CATALOG: &str = "catalog";
 const LOCK_PREFIX: &str = "ha:";
+/// Leaves room for the prefixes and suffixes of its files.
+const NAME_MAX: usize = 240;
 
 /// What a machine needs to start a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,9 +60,14 @@ pub fn workload_of(lock: &str) -> Option<&str> {
     lock.strip_prefix(LOCK_PREFIX)
 }
 
-/// Accepts the name of a workload.
+/// Accepts the name of a workload, which is also that of its files.
 pub fn name(text: &str) -> Result<String> {
-    records::name(&lock_of(text)).and_then(|_| records::name(text))
+    let is_file_name = !matches!(text, "" | "." | "..") && !text.contains(['/', '\n', '\0']);
+    ensure!(
+        is_file_name && text.len() <= NAME_MAX,
+        "a name is one line of up to {NAME_MAX} bytes without a slash"
+    );
+    Ok(text.to_owned())
 }
 
 /// The name of a host's report.
@@ -116,6 +122,7 @@ impl Definition {
 
     /// Why it must not start, and the remedy.
     pub fn refusal(&self, name: &str) -> Option<String> {
+        let name = quoted(name);
         Some(format!(
             "it may have switched to another disk when it last ended, in {}. If it has not, run \
              `lunfs ha start --force {name}`; otherwise put that disk into the XML of `lunfs ha \

@@ -17,11 +17,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
+use lunfs_client::local_files;
 use lunfs_sys::text::{decode, encode};
+use lunfs_vm::libvirt::Domain;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
-use crate::virsh::{self, Domain};
 
 /// The directory of the guard.
 pub(crate) const DIRECTORY: &str = "/run/lunfs/guard";
@@ -138,7 +139,7 @@ impl Ticket {
 
     /// Reads a ticket, unless it is gone or is not of a version that this one knows.
     pub(crate) fn read(id: u64) -> Result<Option<Ticket>> {
-        let text = virsh::read_note(&dir_of(id).join("order"))?;
+        let text = local_files::read_note(&dir_of(id).join("order"))?;
         let order = text.and_then(|text| serde_json::from_str(&text).ok());
         Ok(order.map(|order| Ticket { id, order }))
     }
@@ -166,7 +167,7 @@ impl Ticket {
 
     /// When a fact was noted.
     pub(crate) fn noted(&self, fact: Fact) -> Option<SystemTime> {
-        virsh::modified(self.path(fact))
+        local_files::modified(self.path(fact))
     }
 
     /// Takes a fact back.

@@ -105,7 +105,7 @@ record! {
         /// `export_unserved`; disks: `chain_long`, `disk_short`, `source_unreachable`,
         /// `fill_stalled`, `fill_paused`; jobs: `job_failed`; damage: `scrub_data`,
         /// `scrub_metadata`, `scrub_failed`, `scrub_overdue`, `repaired`, `damaged`; backups:
-        /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`,
+        /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`, `guest_held`,
         /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
         /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
         /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`;

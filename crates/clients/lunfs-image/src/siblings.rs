@@ -200,9 +200,9 @@ pub fn check(file: &dyn Blob, admit: &mut dyn FnMut(u64) -> Result<()>) -> Resul
 fn current_links(sources: &Sources, names: &[String]) -> Result<Vec<String>> {
     let mut links = Vec::new();
     for name in names.iter().filter(|name| ends_with(name, &[".vmx", ".vmtx"])) {
-        let bytes = sources.read_if_small(&Location::default().join(name), lunfs_vm::TEXT_MAX);
+        let bytes = sources.read_if_small(&Location::default().join(name), lunfs_vmware::TEXT_MAX);
         let bytes = bytes.with_context(|| unreadable(name, "name a newer delta"))?;
-        if let Some(Ok(vm)) = bytes.as_deref().map(lunfs_vm::vmx::parse) {
+        if let Some(Ok(vm)) = bytes.as_deref().map(lunfs_vmware::vmx::parse) {
             links.extend(vm.disks.into_iter().filter_map(|disk| Some(disk.file?.name)));
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use flate2::bufread::MultiGzDecoder;
-use lunfs_vm::{DiskFile, Obstacle, Snapshot, TEXT_MAX, Vm, ovf, vmsd, vmx};
+use lunfs_vmware::{DiskFile, Obstacle, Snapshot, TEXT_MAX, Vm, ovf, vmsd, vmx};
 
 use crate::blob::{Blob, Stream};
 use crate::file::ImageFile;
@@ -153,7 +153,7 @@ impl Found {
     pub fn open(
         &self,
         sources: &Sources,
-        disk: &lunfs_vm::Disk,
+        disk: &lunfs_vmware::Disk,
         is_running: bool,
     ) -> Result<VmDisk> {
         let mut opened = VmDisk {
@@ -309,7 +309,8 @@ pub(crate) mod tests {
 
     pub fn vm_with(path: &str, disk: &str) -> Found {
         let file = Some(DiskFile { name: disk.into(), ..DiskFile::default() });
-        let vm = Vm { disks: vec![lunfs_vm::Disk { file, ..Default::default() }], ..Vm::default() };
+        let vm =
+            Vm { disks: vec![lunfs_vmware::Disk { file, ..Default::default() }], ..Vm::default() };
         Found { at: Location::default().join(path), vm }
     }
 

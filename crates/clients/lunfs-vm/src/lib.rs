@@ -1,53 +1,32 @@
-//! The configuration of a VM, read from VMX or OVF, and written for libvirt or Proxmox VE.
+//! What a VM is: its identity, its definition, its files, and the manager that has it.
 //!
-//! The crate does no I/O. Its input is untrusted: input beyond the limits below is an error, and
-//! so is XML with a DTD. Each disk of the input is in [`Vm::disks`], or is named by an error, an
-//! obstacle or a loss, and so is each unknown setting that may concern a disk. These messages are
-//! printable; names and notes may hold any character.
+//! Only this crate runs the programs of libvirt and Proxmox VE, and reads or writes their files.
+//! Each module imports only from earlier rows. `cargo xtask tidy` enforces both.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `command` | runs a manager's program |
+//! | `vm`, [`translate`] | a VM and its files; the definition for a VM of VMware |
+//! | [`attach`], [`autostart`] | the export of one file; what a late volume completes |
+//! | `manager` | what each manager does |
+//! | [`libvirt`], [`proxmox`] | the two managers |
+//! | `managers` | which of them has a VM |
+//! | [`still`] | holds a guest still for a snapshot, under its manager's lock |
 
 #![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
-mod bridges;
-mod dictionary;
-mod guest;
-mod hardware;
+pub mod attach;
+pub mod autostart;
+mod command;
 pub mod libvirt;
-mod model;
-pub mod ovf;
+mod manager;
+mod managers;
 pub mod proxmox;
-mod settings;
-mod value;
-pub mod vmsd;
-pub mod vmx;
+pub mod still;
+pub mod translate;
+mod vm;
 
-pub use bridges::{Connection, Mapping};
-pub use hardware::{Devices, Placement, Written};
-pub use model::{Controller, Disk, DiskFile, Firmware, Nic, Obstacle, Sectors, TPM, Vm};
-pub use settings::loss;
-pub use value::unescaped;
-pub use vmsd::Snapshot;
-
-/// The longest input, in bytes.
-pub const TEXT_MAX: usize = 8 << 20;
-/// The most keys of a VMX or VMSD.
-pub const KEYS_MAX: usize = 65_536;
-/// The longest name of a disk's file, in bytes.
-pub const FILE_NAME_MAX: usize = 1024;
-/// The most disks of a VM.
-pub const DISKS_MAX: usize = 256;
-/// The most network cards of a VM.
-pub const NICS_MAX: usize = 32;
-/// The most CPUs of a VM.
-pub const CPUS_MAX: u32 = 1024;
-/// The most memory of a VM, in bytes.
-pub const MEMORY_MAX: u64 = 64 << 40;
-/// The most VMs of an OVF.
-pub const VMS_MAX: usize = 256;
-/// The most hardware items of a VM in an OVF.
-pub const ITEMS_MAX: usize = 1024;
-/// The deepest nesting of XML elements.
-pub const XML_DEPTH_MAX: usize = 32;
-/// The most attributes of an XML element and its ancestors together.
-pub const XML_ATTRIBUTES_MAX: usize = 128;
-/// The most XML nodes.
-pub const XML_NODES_MAX: u32 = 200_000;
+pub use self::manager::{Claim, Hypervisor, NewVm, Pause};
+pub use self::managers::manager_of;
+pub use self::vm::{Attachment, File, Role, Vm};

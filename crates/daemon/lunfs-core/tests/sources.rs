@@ -64,7 +64,7 @@ fn on_site(scenario: impl AsyncFnOnce(&Site<'_>)) {
         on_two_hosts(env, async |a, b| {
             let fillers =
                 join(a.disks.serve_sources(remote.clone()), b.disks.serve_sources(remote.clone()));
-            let site = Site { env: env, lun: lun, a, b, remote };
+            let site = Site { env, lun, a, b, remote };
             while_serving(fillers, async {
                 scenario(&site).await;
                 sleep(env, 1000).await;

@@ -8,10 +8,10 @@ use clap::{Args, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::request::{self, Occasion};
 use lunfs_client::location;
-use lunfs_ha::attach::attachment::Content;
-use lunfs_ha::attach::{self, AttachRequest, Attached};
 use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, errln, outln};
+use lunfs_vm::attach::attachment::Content;
+use lunfs_vm::attach::{self, AttachRequest, Attached};
 
 use super::loop_holder;
 

@@ -11,6 +11,7 @@ use lunfs_client::location::shown;
 use lunfs_client::{control, runtime};
 use lunfs_ha::site::Site;
 use lunfs_ha::{guard, mount_points};
+use lunfs_paths::resolve;
 use lunfs_sys::Signals;
 
 use crate::commands::mount::succession;
@@ -40,7 +41,8 @@ pub struct Options {
 /// The choice of a volume, for the commands that name no file.
 #[derive(Args)]
 pub struct Volume {
-    /// Mount point of the volume [default: the only one of this machine]
+    /// Mount point of the volume [default: the only one of this machine; for `ha` all, or the one
+    /// that has the workload]
     #[arg(long, value_name = "DIR", global = true)]
     volume: Option<PathBuf>,
 }
@@ -58,6 +60,19 @@ impl Volume {
                 let points: Vec<_> = all.iter().map(|mount| shown(&mount.point)).collect();
                 bail!("several volumes are mounted: name {} with --volume", points.join(" or "))
             }
+        }
+    }
+
+    /// The chosen volume, the members of the chosen pool, or else all of this machine.
+    pub fn sites(&self) -> Result<Vec<Site>> {
+        let points = match &self.volume {
+            Some(dir) => resolve::points(dir)?,
+            None if control::lunfs_mounts()?.len() > 1 => mount_points::writable()?,
+            None => Vec::new(),
+        };
+        match points.is_empty() {
+            true => Ok(vec![self.site()?]),
+            false => points.iter().map(|point| site_of(point)).collect(),
         }
     }
 

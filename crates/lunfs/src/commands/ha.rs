@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
-use lunfs_ha::admin::{ensure_no_proxmox, workloads};
+use lunfs_ha::admin::{ensure_no_proxmox, scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::table::{self, Definition};
 use lunfs_ha::{agent, view};
@@ -134,23 +134,29 @@ impl Options {
 /// Runs the subcommand.
 pub fn run(options: &Options) -> Result<ExitCode> {
     ensure!(rustix::process::geteuid().is_root(), "only root may use HA; see `lunfs status`");
-    let site = || options.volume.site();
+    let volume = &options.volume;
+    if let Action::Agent { uri } = &options.action {
+        return serve(volume, uri.as_deref()).map(|()| ExitCode::SUCCESS);
+    }
+    let sites = &volume.sites()?;
+    let site_of = |name: &str| scope::of_workload(sites, name);
     match &options.action {
-        Action::Add(options) => add::run(&site()?, options)?,
-        Action::Remove(named) => remove(&site()?, named)?,
-        Action::Start { switch: options, force } => start(&site()?, options, *force)?,
+        Action::Add(options) => add::run(sites, options)?,
+        Action::Remove(named) => remove(sites, named)?,
+        Action::Start { switch, force } => start(site_of(&switch.named.name)?, switch, *force)?,
         Action::Stop { switch: options, force } => {
-            switch(&site()?, options, if *force { Wanted::Killed } else { Wanted::Stopped })?;
+            let wanted = if *force { Wanted::Killed } else { Wanted::Stopped };
+            switch(site_of(&options.named.name)?, options, wanted)?;
         }
-        Action::Status { json } => return status::run(&site()?, *json),
-        Action::Evacuate(options) => return moves::evacuate(&site()?, options),
-        Action::Balance(balance) => return moves::balance(&options.volume, balance),
-        Action::Rule(action) => rules::run(&site()?, action)?,
-        Action::Info { name } => show(&site()?, name)?,
-        Action::Activate { json } => activate(&site()?, *json)?,
-        Action::MoveRecords(options) => records::run(&site()?, options)?,
-        Action::Forget { host } => moves::forget(&site()?, host)?,
-        Action::Agent { uri } => serve(&options.volume, uri.as_deref())?,
+        Action::Status { json } => return status::run(sites, *json),
+        Action::Evacuate(options) => return moves::evacuate(sites, options),
+        Action::Balance(balance) => return moves::balance(volume, balance),
+        Action::Rule(action) => rules::run(sites, action)?,
+        Action::Info { name } => show(site_of(name)?, name)?,
+        Action::Activate { json } => activate(&volume.site()?, *json)?,
+        Action::MoveRecords(options) => records::run(&volume.site()?, options)?,
+        Action::Forget { host } => moves::forget(sites, host)?,
+        Action::Agent { .. } => unreachable!("it needs no mounted volume"),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -174,7 +180,8 @@ fn show(site: &Site, name: &str) -> Result<()> {
     written.context("cannot write the output")
 }
 
-fn remove(site: &Site, Named { name, json }: &Named) -> Result<()> {
+fn remove(sites: &[Site], Named { name, json }: &Named) -> Result<()> {
+    let site = scope::of_workload(sites, name)?;
     let last = workloads::remove(site, name)?;
     if last.kind == "domain" && last.state != WorkloadState::Dormant {
         errln!("start or add {name} only where it has run last: elsewhere it may have old disks");

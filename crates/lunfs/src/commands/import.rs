@@ -4,6 +4,8 @@ pub mod files;
 pub mod report;
 pub mod several;
 
+use std::fs;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -15,16 +17,18 @@ use lunfs_cli::waiting::Waiting;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::Found;
 use lunfs_import::origins::Origins;
-use lunfs_import::vm::inspect::{Adjustments, Inspected, Omission};
+use lunfs_import::vm::inspect::{Adjustments, Chosen, Inspected, Omission};
 use lunfs_import::vm::inventory::{Inventory, is_same};
 use lunfs_import::vm::order::{Ids, Mode, Order};
-use lunfs_import::vm::{VmImport, convert, ids};
+use lunfs_import::vm::{VmImport, convert, register};
 use lunfs_mover::job::Pace;
 use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
-use lunfs_vm::{Devices, Mapping, TPM};
+use lunfs_vm::proxmox;
+use lunfs_vm::translate::{Devices, MapParser, Mapping};
+use lunfs_vmware::TPM;
 
 use self::report::{Imported, Listed, Listing};
 use self::several::Batch;
@@ -45,6 +49,13 @@ pub struct Options {
     /// Import all VMs of the sources, one after the other. A failure stops no other
     #[arg(long, requires = "to", conflicts_with_all = ["vm", "name"])]
     all: bool,
+    /// With --all: leave out this VM; can be repeated
+    #[arg(long, value_name = "NAME|FILE", requires = "all")]
+    except: Vec<String>,
+    /// Add each VM to this machine's libvirt, or with --vmid to Proxmox VE, where its ID is
+    /// reserved from the start. Without this, the commands for that are printed
+    #[arg(long, requires = "to")]
+    register: bool,
     /// Import below this directory of a volume or pool. Without this, the VMs are listed
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
@@ -70,14 +81,18 @@ pub struct Options {
     /// A file with a value of --bridge in each line
     #[arg(long, value_name = "FILE", requires = "to")]
     bridges_from: Option<PathBuf>,
+    /// With --dry-run: create this file for --bridges-from, with a line for each network
+    #[arg(long, value_name = "FILE", requires = "dry_run")]
+    write_bridges: Option<PathBuf>,
     /// Leave out a disk such as scsi0:1, or a device or file that an obstacle names; can be
     /// repeated. Among several VMs, only `tpm` needs no VM
     #[arg(long, value_name = "[VM=]DEVICE")]
     omit: Vec<String>,
     /// Give a VM that has a TPM an empty one. BitLocker then asks for its recovery key, unless it
-    /// is suspended
-    #[arg(long)]
-    new_tpm: bool,
+    /// is suspended. With =VM, only for that VM; can be repeated
+    #[arg(long, value_name = "VM", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "")]
+    new_tpm: Vec<String>,
     /// Its disk controllers and network cards
     #[arg(long, value_enum, value_name = "KIND", default_value = "common", requires = "to")]
     devices: Hardware,
@@ -103,9 +118,11 @@ pub struct Options {
     #[arg(long, requires = "to", conflicts_with_all = ["snapshots", "no_wait"])]
     instant: bool,
     /// The VM is off, although a crash or a copy has left its lock or swap files. With
-    /// --instant from a LUN: no ESXi changes the VM there until its disks are complete
-    #[arg(long)]
-    source_is_frozen: bool,
+    /// --instant from a LUN: no ESXi changes the VM there until its disks are complete. With =VM,
+    /// only for that VM; can be repeated
+    #[arg(long, value_name = "VM", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "")]
+    source_is_frozen: Vec<String>,
     /// Do not compare an OVA or OVF with its manifest
     #[arg(long, requires = "to")]
     no_verify: bool,
@@ -190,8 +207,9 @@ fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     };
-    let order = &options.order(resolve::name(to), adjustments)?;
-    warn_of_unknown_networks(inventory, &order.map);
+    let map = options.map(inventory)?;
+    let order = &options.order(resolve::name(to), map, adjustments)?;
+    register::ensure_storage(order).context("nothing was imported")?;
     let first = Ids { own: options.vmid, test: options.test_vmid };
     if !order.is_batch && !options.dry_run {
         let inspected = Inspected::of(inventory, chosen[0], &order.adjustments);
@@ -199,16 +217,6 @@ fn run_on_vms(options: &Options, origins: &Origins) -> Result<ExitCode> {
     }
     let skipped = if options.all { inventory.skipped.clone() } else { Vec::new() };
     Batch::new(inventory, order, first, options.dry_run).run(&chosen, skipped, options.json)
-}
-
-/// One map serves all datastores, so this is no error.
-fn warn_of_unknown_networks(inventory: &Inventory<'_>, map: &[Mapping]) {
-    let cards = || inventory.vms.iter().flat_map(|found| &found.vm.nics);
-    let mut unknown = Vec::from_iter(map.iter().flat_map(|mapping| &mapping.network));
-    unknown.retain(|network| cards().all(|nic| nic.network != **network));
-    if !unknown.is_empty() {
-        errln!("no VM of the sources has a card in {unknown:?}");
-    }
 }
 
 impl Options {
@@ -227,6 +235,10 @@ impl Options {
             found.retain(|new| !chosen.iter().any(|earlier| is_same(earlier, new)));
             chosen.extend(found);
         }
+        for unwanted in &self.except {
+            let found = inventory.matching(Some(unwanted))?;
+            chosen.retain(|vm| !found.iter().any(|other| is_same(vm, other)));
+        }
         Ok(chosen)
     }
 
@@ -244,25 +256,52 @@ impl Options {
             );
             Ok(Omission { of: vm.map(|vm| inventory.one(Some(vm))).transpose()?, device })
         };
+        let chosen = |names: &[String]| {
+            let vm =
+                |name: &String| (!name.is_empty()).then(|| inventory.one(Some(name))).transpose();
+            names.iter().map(vm).collect::<Result<_>>().map(Chosen)
+        };
         Ok(Adjustments {
-            is_frozen: self.source_is_frozen,
+            frozen: chosen(&self.source_is_frozen)?,
             omitted: self.omit.iter().map(omission).collect::<Result<_>>()?,
-            renews_tpm: self.new_tpm,
+            with_new_tpm: chosen(&self.new_tpm)?,
             with_snapshots: self.snapshots,
         })
     }
 
-    fn map(&self) -> Result<Vec<Mapping>> {
-        let read = |path: &PathBuf| std::fs::read_to_string(path).context(encode(path));
-        let text = self.bridges_from.as_ref().map(read).transpose()?.unwrap_or_default();
-        let mut lines = Vec::from_iter(text.trim_start_matches('\u{feff}').lines().map(str::trim));
-        lines.retain(|line| !line.is_empty() && !line.starts_with('#'));
-        ensure!(self.bridges_from.is_none() || !lines.is_empty(), "--bridges-from names no bridge");
-        let parse = |text: &str| text.parse().with_context(|| format!("cannot use {text:?}"));
-        lines.into_iter().chain(self.bridge.iter().map(String::as_str)).map(parse).collect()
+    /// Reads the map of networks, and writes it if that is asked for.
+    fn map(&self, inventory: &Inventory<'_>) -> Result<Vec<Mapping>> {
+        let cards = inventory.vms.iter().flat_map(|found| &found.vm.nics);
+        let parser = MapParser { known: &cards.map(|nic| &*nic.network).collect() };
+        let mut map = Vec::new();
+        if let Some(path) = &self.bridges_from {
+            let read = || parser.file(&fs::read_to_string(path)?);
+            map = read().with_context(|| format!("cannot use {}", encode(path)))?;
+        }
+        for text in &self.bridge {
+            map.push(parser.line(text).with_context(|| format!("cannot use {text:?}"))?);
+        }
+        // One map serves all datastores, so this is no error.
+        let mut unknown = Vec::from_iter(map.iter().flat_map(|mapping| &mapping.network));
+        unknown.retain(|network| !parser.known.contains(network.as_str()));
+        if !unknown.is_empty() {
+            errln!("no VM of the sources has a card in {unknown:?}; they have {:?}", parser.known);
+        }
+        if let Some(path) = &self.write_bridges {
+            let text = parser.template(&map);
+            let written =
+                fs::File::create_new(path).and_then(|mut new| new.write_all(text.as_bytes()));
+            written.with_context(|| format!("cannot create {}", encode(path)))?;
+        }
+        Ok(map)
     }
 
-    fn order<'a>(&'a self, to: PathBuf, adjustments: Adjustments<'a>) -> Result<Order<'a>> {
+    fn order<'a>(
+        &'a self,
+        to: PathBuf,
+        map: Vec<Mapping>,
+        adjustments: Adjustments<'a>,
+    ) -> Result<Order<'a>> {
         ensure!(!self.is_batch() || self.name.is_none(), "--name is for one VM");
         let is_distinct = self.test_vmid.is_some() && self.test_vmid != self.vmid;
         ensure!(!self.test || self.vmid.is_none() || is_distinct, "give --test-vmid another ID");
@@ -283,8 +322,9 @@ impl Options {
             to: to.canonicalize().or_else(|_| std::path::absolute(&to))?,
             name: self.name.as_deref(),
             storage: self.storage.as_deref(),
-            qemu: self.vmid.and_then(|_| ids::installed_qemu()),
-            map: self.map()?,
+            qemu: self.vmid.and_then(|_| proxmox::installed_qemu()),
+            map,
+            registers: self.register,
             is_batch: self.is_batch(),
             devices,
             mode,
@@ -318,6 +358,7 @@ fn import(import: &VmImport<'_>, options: &Options) -> Result<ExitCode> {
         None if options.instant => {
             "can start; keep its source until `lunfs disk fill` returns for each disk".into()
         }
+        None if result.registered => format!("is imported and registered ({took})"),
         None => format!("is imported ({took})"),
     };
     result.print(&format!("{name} {state}"), true);

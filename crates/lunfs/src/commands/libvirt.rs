@@ -10,9 +10,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_ha::domains::Call;
-use lunfs_ha::libvirt;
+use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
+use lunfs_vm::libvirt::{exports, revert};
 
 use super::guard::launch;
 
@@ -44,28 +44,53 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
     let reason = options.more.get(1).and_then(|reason| reason.to_str()).unwrap_or("-");
     let call = Call { name, operation, reason, xml: "" };
     match operation {
-        "prepare" => libvirt::prepare(&Call { xml: &read_xml()?, ..call }, launch)?,
-        "migrate" | "restore" => {
-            libvirt::prepare_incoming(&Call { xml: &read_xml()?, ..call }, launch)?;
-        }
+        "prepare" => prepare(&Call { xml: &read_xml()?, ..call })?,
+        "migrate" | "restore" => prepare_incoming(&Call { xml: &read_xml()?, ..call })?,
         // The lock must be released even without the XML.
         "release" => {
-            libvirt::release(&Call { xml: &read_xml().unwrap_or_default(), ..call }, launch);
+            release(&Call { xml: &read_xml().unwrap_or_default(), ..call });
         }
         _ => {}
     }
     Ok(ExitCode::SUCCESS)
 }
 
+/// Takes the lock of a domain that is about to start, if it is under HA, and starts its exports.
+fn prepare(call: &Call<'_>) -> Result<()> {
+    // The lock comes first, so that a refused domain touches no disk.
+    domains::hook(call, launch)?;
+    exports::start(call.xml)?;
+    revert::before_start(call.name, call.xml)
+}
+
+/// Starts the exports of a domain that arrives by a migration, or from a saved state.
+fn prepare_incoming(call: &Call<'_>) -> Result<()> {
+    if call.operation == "migrate" {
+        lunfs_vm::libvirt::wait_until_released(call.xml)?;
+    }
+    exports::start(call.xml)?;
+    // The note of a migration comes last, since `prepare` must follow it soon.
+    domains::hook(call, launch)
+}
+
+/// Ends the exports and the lock of a domain that has ended. Failures are only printed.
+fn release(call: &Call<'_>) {
+    // A revert needs the exports, which otherwise end once they are unused.
+    let ended =
+        if call.reason == REVERT { revert::after_end(call.name) } else { exports::end(call.xml) };
+    let lock = domains::hook(call, launch);
+    [ended, lock].into_iter().filter_map(Result::err).for_each(|error| errln!("{error:#}"));
+}
+
 /// Copies the XML of a domain or a disk from stdin to stdout, with its disks switched.
 pub fn xml(options: &Xml) -> Result<ExitCode> {
     let old = read_xml()?;
     let new = match options.undo {
-        true => libvirt::with_mount(&old)?,
-        false => libvirt::with_exports(&old)?,
+        true => exports::with_mount(&old)?,
+        false => exports::with_exports(&old)?,
     };
     if options.start {
-        libvirt::start_exports(&new)?;
+        exports::start(&new)?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
     }

@@ -13,7 +13,6 @@ use lunfs_client::control;
 use lunfs_client::failure::refused;
 use lunfs_client::location::shown;
 use lunfs_drain::remains;
-use lunfs_ha::pools::TENANTS;
 use lunfs_paths::resolve;
 use lunfs_pool::Named;
 use lunfs_pool::membership::{self, Removal};
@@ -144,7 +143,7 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
             let removal = Removal { is_forced: *force, forgets: *forget };
             let points = points(dirs)?;
             let record = membership::remove(&points, removal, |pool, member| {
-                remains::prepare_removal(pool, member, &TENANTS)
+                remains::prepare_removal(pool, member, lunfs_ha::pools::obstacles)
             })?;
             let passed = lunfs_expected::pass_on(&points, &record);
             lunfs_expected::warn(

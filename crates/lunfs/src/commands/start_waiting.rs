@@ -8,10 +8,11 @@ use clap::Args;
 use lunfs_api::request;
 use lunfs_client::location::mounted_at;
 use lunfs_client::{control, fstab};
-use lunfs_ha::autostart::{Failures, LateVolume, libvirt, proxmox};
-use lunfs_ha::mount_points;
+use lunfs_ha::{markers, mount_points};
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::outln;
+use lunfs_vm::autostart::{Failures, LateVolume};
+use lunfs_vm::{libvirt, proxmox};
 
 use crate::systemd::{self, units};
 
@@ -37,9 +38,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if has_systemd {
         failures.note("the units", start_units(&volume));
     }
-    libvirt::start(&volume, &mut failures);
+    libvirt::autostart::start(&volume, markers::is_marked, &mut failures);
     let has_started_all = !has_systemd || units::has_run("pve-guests.service");
-    let started = proxmox::start(&volume, has_started_all, &mut failures);
+    let started = proxmox::autostart::start(&volume, has_started_all, &mut failures);
     failures.note("the guests of Proxmox VE", started);
     Ok(if failures.0 == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

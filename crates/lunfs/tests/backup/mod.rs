@@ -7,6 +7,7 @@ mod checksums;
 mod damage;
 mod domains;
 mod faults;
+mod held;
 mod instant;
 mod maintenance;
 mod programs;

@@ -27,7 +27,7 @@ smbios1: uuid=6f1b1a52-0000-4000-8000-000000000100
 tpmstate0: ds1:100/vm-100-disk-2.raw,version=v2.0";
 
 /// The storage `ds1` with the running VM 100, and the storage `ds2` at `b`, which is not mounted.
-fn node(test: &str) -> Site {
+pub fn node(test: &str) -> Site {
     std::fs::create_dir_all("/etc/pve").unwrap();
     let flags = rustix::mount::MountFlags::empty();
     rustix::mount::mount("tmpfs", "/etc/pve", "tmpfs", flags, None).unwrap();
@@ -54,6 +54,8 @@ fn a_vm_is_frozen_for_its_backup_and_returns_under_its_old_id_or_a_new_one() {
     site.ok("echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat a/images/100/* >bytes");
     site.ok("lunfs backup verify");
     site.refused("lunfs backup restore vm/100", "has a guest 100");
+    // That would also delete the drives that the backup has left out.
+    site.ok("! lunfs backup restore vm/100 2>&1 | grep destroy");
     site.refused("rm /etc/pve/*/100.*; lunfs backup restore vm/100", "nothing is overwritten");
     site.ok("test ! -e /etc/pve/qemu-server/100.conf; rm -r a/images/100");
 
@@ -88,8 +90,10 @@ fn all_vms_include_new_ones_and_no_disk_is_left_out_unasked() {
     let site = node("all");
     let names = |what: &str| site.ok(&format!("echo $(lunfs backup create {what} | cut -d: -f1)"));
     site.ok("mkdir a/images/101; lunfs disk create a/images/101/d.raw --size 1M; cd /etc/pve/q*
-        echo 'scsi0: ds1:101/d.raw' >101.conf; echo 'scsi0: local-lvm:vm-102-disk-0' >102.conf");
+        echo 'scsi0: ds1:101/d.raw' >101.conf
+        printf 'lock: clone\\nscsi0: lvm:vm-102-disk-0' >102.conf");
     assert_eq!([names("--running-domains"), names("--all-vms")], ["vm/100", "vm/100 vm/101"]);
+    assert_eq!(names("--all-vms --except 100"), "vm/101");
     let config = "/etc/pve/qemu-server/101.conf";
     site.ok(&format!("touch a/images/101/e.qcow2; echo 'scsi1: ds1:101/e.qcow2' >>{config}"));
     site.refused("lunfs backup create --all-vms", "qm disk move 101 scsi1");

@@ -151,17 +151,27 @@ fn a_balance_moves_whole_vms_once() {
 }
 
 #[test_needs(fuse)]
-fn a_drain_is_refused_while_a_domain_names_the_member_without_an_export() {
+fn a_file_that_a_domain_names_without_an_export_holds_up_no_other() {
     let fixture = images("direct");
     let one = Machine::first(&fixture);
     one.ok(
         "mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc
-        mkdir -p /etc/libvirt/qemu; new a/d 1; lunfs pool create p a b",
+        mkdir -p /etc/libvirt/qemu; for d in d e f; do new a/$d 1; done; lunfs pool create p a b
+        for d in d e; do
+            domain $PWD/a/$d | sed \"s,<devices>,<name>$d</name>&,\" >/etc/libvirt/qemu/$d.xml
+        done",
     );
-    one.refused("domain $PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a", "libvirt-xml");
-    one.refused("echo '<domain>' >/etc/libvirt/qemu/vm.xml; lunfs pool drain a", "qemu/vm.xml");
-    assert_eq!(one.members(), "a:active b:active");
-    one.ok("domain $X$PWD/a/d >/etc/libvirt/qemu/vm.xml; lunfs pool drain a; umount -l /etc");
+    let drain = |options: &str| one.ok(&format!("! lunfs pool drain a {options} 2>&1"));
+    one.ok("echo '<domain>' >/etc/libvirt/qemu/vm.xml");
+    assert!(drain("").contains("qemu/vm.xml"));
+    assert_eq!(one.ok("rm /etc/libvirt/qemu/vm.xml; files"), "a/d a/e a/f");
+    let plan = drain("--dry-run");
+    assert!(plan.contains("/@p/f from") && plan.contains("libvirt-xml"), "{plan}");
+    drain("");
+    assert_eq!(one.ok("files"), "a/d a/e b/f");
+    drain("--force-domain d");
+    assert_eq!(one.ok("files"), "a/e b/d b/f");
+    one.ok("domain $X$PWD/a/e >/etc/libvirt/qemu/e.xml; lunfs pool drain a; umount -l /etc");
 }
 
 #[test_needs(fuse, linux_6_9)]

@@ -24,6 +24,8 @@ names! {
         Damaged = "backup_damaged",
         /// Old backups were not removed.
         RetentionFailed = "retention_failed",
+        /// A guest may have stayed frozen or paused after its snapshot.
+        GuestHeld = "guest_held",
     }
 }
 
@@ -49,8 +51,8 @@ record! {
 }
 
 impl Finding {
-    /// Whether data is lost, or about to be.
+    /// Whether data is lost or about to be, or a guest is out of service.
     pub fn is_critical(&self) -> bool {
-        matches!(self.code, Code::Unreadable | Code::PinLost)
+        matches!(self.code, Code::Unreadable | Code::PinLost | Code::GuestHeld)
     }
 }

@@ -183,9 +183,8 @@ record! {
     pub struct Problem {
         /// `ha_failed`, `ha_unplaced`, `ha_stalled`, `ha_unguarded`, `ha_pending`, `ha_paused`,
         /// `ha_no_agent`, `ha_no_libvirt`, `ha_no_reserve`, `ha_rule_broken`, `ha_unfenced`,
-        /// `ha_rejected`, `ha_copy`, `ha_moving`, `ha_old_agent` or `ha_same_name`; in `status`
-        /// also
-        /// `ha_unreadable`.
+        /// `ha_local_state`, `ha_rejected`, `ha_copy`, `ha_moving`, `ha_old_agent` or
+        /// `ha_same_name`; in `status` also `ha_unreadable`.
         pub code: String,
         /// A workload is down or runs twice until someone acts.
         pub is_critical: bool,

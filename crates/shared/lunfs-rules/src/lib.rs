@@ -4,6 +4,7 @@
 //! | module | decides |
 //! |---|---|
 //! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
+//! | `names` | which names all versions accept, and how they are quoted |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
 //! | [`file_move`] | the steps that move a plain file within a pool |
@@ -23,6 +24,7 @@ pub mod image_locks;
 mod instant;
 mod kind;
 pub mod limits;
+mod names;
 pub mod rejoin;
 pub mod relocation;
 mod stored;
@@ -30,4 +32,5 @@ pub mod vm_files;
 
 pub use instant::Instant;
 pub use kind::Kind;
+pub use names::{PLAIN_NAME_MAX, is_plain_name, quoted};
 pub use stored::Stored;

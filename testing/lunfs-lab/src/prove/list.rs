@@ -395,6 +395,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: vmware::run,
     },
     Scenario {
+        name: "vm-kinds",
+        about: "each kind of VM is imported twice, fails over, is restored and is drained",
+        plan: Plan::takes(4),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: vmware::kinds::run,
+    },
+    Scenario {
         name: "vmware-wave",
         about: "one command imports 20 VMs, although it is killed twice",
         plan: Plan::takes(2),

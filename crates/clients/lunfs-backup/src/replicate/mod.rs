@@ -36,6 +36,7 @@ use lunfs_terminal::time;
 use self::plan::{Arrived, Snapshots};
 use self::site::{Action, Replica, ReplicatedVm, Site};
 use crate::daemons::{Daemons, RESTARTS_MAX};
+use crate::manifest::Definition;
 use crate::source::Source;
 use crate::subjects::{Subject, Subjects};
 
@@ -167,10 +168,12 @@ impl<'a> Run<'a> {
         }
         let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%S%.3f");
         let (name, disks) = (format!("{}{time}", self.prefix), &pair.source.disks);
-        let sent = pair.source.snapshot(&Vec::from_iter(disks), &name).and_then(|_| {
+        let mut stuck = None;
+        let sent = pair.source.snapshot(&Vec::from_iter(disks), &name).and_then(|instant| {
+            stuck = instant.stuck.inspect(|why| errln!("{why:#}"));
             disks.iter().for_each(|disk| drop(traits::stay_thick(disk)));
             self.send(&pair, &name, row)?;
-            self.conclude(&pair, &name)?;
+            self.conclude(&pair, &name, instant.definition)?;
             Ok(disks[0].version(&name)?.created_ms())
         });
         // After a failure here, the next run that reaches the other site does that.
@@ -179,7 +182,7 @@ impl<'a> Run<'a> {
         }
         pair.source.disks.iter().filter_map(traits::become_thick).for_each(|why| errln!("{why}"));
         row.snapshot = sent.is_ok().then_some(name);
-        sent
+        sent.and_then(|time| stuck.map_or(Ok(time), Err))
     }
 
     /// Its path below the directory of the other site is that of the disk on its volume.
@@ -263,10 +266,14 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn conclude(&mut self, pair: &Pair, snapshot: &str) -> Result<()> {
-        let vm = pair.source.vm.as_ref();
-        let vm = vm
-            .map(|vm| ReplicatedVm { definition: vm.definition.clone(), disks: vm.disks.clone() });
+    fn conclude(
+        &mut self,
+        pair: &Pair,
+        snapshot: &str,
+        definition: Option<Definition>,
+    ) -> Result<()> {
+        let vm = definition
+            .map(|definition| ReplicatedVm { definition, disks: pair.source.names.clone() });
         let action =
             Action::Conclude { snapshot: snapshot.into(), kept: self.options.keep.into(), vm };
         self.site.ask(&pair.replicas, action, &mut |_| Ok(())).map(drop)

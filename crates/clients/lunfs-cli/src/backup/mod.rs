@@ -117,6 +117,9 @@ pub struct Selection {
     /// Each VM of this node of Proxmox VE that has a disk on a volume, also if it is stopped
     #[arg(long)]
     pub all_vms: bool,
+    /// Leave out this domain, or the VM of Proxmox VE with this ID; may be repeated
+    #[arg(long, value_name = "NAME|ID")]
+    pub except: Vec<String>,
 }
 
 /// The arguments of `create`.

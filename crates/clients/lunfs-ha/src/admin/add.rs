@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lunfs_rules::ha::lock::{Mode, Outcome};
-use lunfs_rules::ha::records::{Needs, Wanted, Workload};
+use lunfs_rules::ha::records::{KNOWS_ANY_NAME, Needs, Wanted, Workload};
+use lunfs_rules::is_plain_name;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 use lunfs_terminal::time;
+use lunfs_vm::Role;
+use lunfs_vm::libvirt::{Domain, Xml};
 
-use crate::definition::Xml;
 use crate::site::Site;
-use crate::storage::{Storage, Volumes, unnamed_backing_files};
+use crate::storage::{Storage, Volumes};
 use crate::table::{self, Definition};
-use crate::virsh::Domain;
 use crate::{domains, locks, markers, merge, mount_points, view};
 
 const ATTEMPTS: u32 = 3;
@@ -43,6 +44,8 @@ pub struct AddRequest<'a> {
     pub needs: &'a [PathBuf],
     /// It may have devices that the volume's fence does not cover.
     pub allows_unfenced: bool,
+    /// It may start on a machine that lacks its TPM or its UEFI variables.
+    pub allows_local_state: bool,
     /// The definition in this machine's libvirt replaces the stored one.
     pub redefines: bool,
 }
@@ -67,6 +70,9 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
     let is_domain = request.command.is_empty() && old.as_ref().is_none_or(|old| old.is_domain);
     if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
         bail!("{name} is a domain; remove it first to make it a command");
+    }
+    if old.is_none() {
+        ensure_name_is_known(site, name)?;
     }
     if !is_domain && old.is_none() {
         ensure_unique(site, name, None)?;
@@ -103,6 +109,33 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
     domain.map_or(Ok(()), |domain| markers::mark(site, &domain))
 }
 
+/// Fails if the hook of an older lunfs would let a domain of this name start without its lock.
+fn ensure_name_is_known(site: &Site, name: &str) -> Result<()> {
+    if is_plain_name(name) {
+        return Ok(());
+    }
+    let reports = view::read_with(site, |_| false)?.reports;
+    let Some(old) = reports.iter().find(|report| report.version < KNOWS_ANY_NAME) else {
+        return Ok(());
+    };
+    bail!(
+        "lunfs on host {} accepts only letters, digits and ._-+:@ in a name; nothing was done. \
+         Upgrade it, or run `lunfs ha forget` if that machine is gone",
+        old.host
+    )
+}
+
+/// The mount point of the first disk of this machine's domain that is on a volume.
+pub fn volume_of_domain(name: &str) -> Result<Option<PathBuf>> {
+    let files = Xml::parse(&describe(name)?)?.files();
+    for disk in files.iter().filter(|file| file.role == Role::Disk) {
+        if let Some(found) = disk.on_volume()? {
+            return mount_points::containing(&found.mount.point).map(Some);
+        }
+    }
+    Ok(None)
+}
+
 fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     let home = site.catalog()?.new_home.unwrap_or_default();
     ensure!(
@@ -128,6 +161,8 @@ fn declared(known: &Needs, request: &AddRequest<'_>) -> Result<Needs> {
         *identity = volumes.identity(Path::new(&decode(point))).unwrap_or(identity.clone());
     }
     needs.allows_unfenced = request.allows_unfenced.then_some(true).or(known.allows_unfenced);
+    needs.allows_local_state =
+        request.allows_local_state.then_some(true).or(known.allows_local_state);
     Ok(needs)
 }
 
@@ -209,6 +244,16 @@ fn add_domain(
              it. Nothing was done; move it to a volume, or add --unfenced-devices"
         );
     }
+    if is_replaced || needs.state_at_risk().is_none() {
+        needs.allows_local_state.get_or_insert(false);
+    }
+    if let Some(state) = needs.state_at_risk().filter(|_| is_replaced) {
+        bail!(
+            "only this machine has {state}, so {name} would fail over with a new TPM or new UEFI \
+             variables. Nothing was done; move that to a volume as docs/ha.md says, or add \
+             --local-state"
+        );
+    }
     if is_new {
         workload.memory = request.memory.or(parsed.memory()).context("no memory")?;
         workload.wanted = if is_here { Wanted::Started } else { workload.wanted };
@@ -230,12 +275,8 @@ fn add_domain(
 
 /// Reads the definition of a domain from this machine's libvirt.
 fn describe(name: &str) -> Result<String> {
-    let xml = Domain::named(name).run(
-        "dumpxml",
-        &["--inactive", "--security-info", "--migratable"],
-        "",
-    )?;
-    ensure!(Xml::parse(&xml)?.text("name") == Some(name), "{name} is not the name of its domain");
+    let xml = Domain::named(name).portable_definition()?;
+    ensure!(Xml::parse(&xml)?.name() == Some(name), "{name} is not the name of its domain");
     Ok(xml)
 }
 
@@ -246,7 +287,7 @@ fn needs_of(domain: &Domain, xml: &Xml<'_>, known: &Needs) -> Result<Needs> {
     if let Some(status) = domain.status()?.filter(|_| domain.is_running()) {
         storage.add(&Xml::parse(&status)?);
     }
-    unnamed_backing_files(xml).into_iter().for_each(|file| storage.add_file(file, true, false));
+    xml.unnamed_backing_files().iter().for_each(|file| storage.add_file(file));
     for file in storage.outside() {
         errln!(
             "{file} is on no lunfs volume: {} starts only on machines that have it",

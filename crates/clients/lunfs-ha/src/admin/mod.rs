@@ -3,6 +3,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`scope`] | the volumes that a command concerns |
 //! | [`add`] | puts a workload under HA, or changes it |
 //! | [`workloads`] | starts, stops and removes workloads, and activates those of a copy |
 //! | [`moves`] | evacuates and balances machines |
@@ -13,6 +14,7 @@ pub mod add;
 pub mod moves;
 pub mod records;
 pub mod rules;
+pub mod scope;
 pub mod workloads;
 
 use anyhow::{Result, ensure};

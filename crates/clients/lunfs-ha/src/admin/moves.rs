@@ -1,6 +1,7 @@
 //! Evacuates and balances machines. This module plans and orders the moves, and the agent of each
 //! source carries them out.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -51,20 +52,72 @@ fn plan_evacuation(site: &Site, host: &str, restarts: bool) -> Result<Vec<Row>> 
     Ok(departures.into_iter().map(row).collect())
 }
 
-/// Empties a machine, and gives it no new workloads. With `restarts`, commands move too.
+/// Runs `work` for each volume that knows a host. A failure on one holds up no other, and is
+/// returned at the end.
+fn on_volumes_of(
+    sites: &[Site],
+    host: &str,
+    mut work: impl FnMut(&Site) -> Result<()>,
+) -> Result<()> {
+    let mut is_known = false;
+    let mut result = Ok(());
+    for site in sites {
+        let done = view::read_with(site, |_| false).and_then(|view| {
+            let knows_host = view.table.evacuated.contains(host)
+                || view.members().iter().any(|member| member.host == host);
+            if sites.len() > 1 && (view.is_copy() || !knows_host) {
+                return Ok(());
+            }
+            is_known |= knows_host;
+            work(site)
+        });
+        result = result.and(done.with_context(|| site.point.display().to_string()));
+    }
+    result?;
+    ensure!(is_known, unknown(host));
+    Ok(())
+}
+
+/// Empties a machine of the workloads of these volumes, and gives it no new ones. With `restarts`,
+/// commands move too. Each workload that stays has a row with an error, also one of `others`, the
+/// further volumes of this machine.
 pub fn evacuate(
+    sites: &[Site],
+    others: &[Site],
+    host: &str,
+    restarts: bool,
+    execution: &Execution<'_>,
+) -> Result<Vec<Row>> {
+    // First, and on all volumes, so that nothing starts in the room that the moves leave.
+    let closed = on_volumes_of(sites, host, |site| {
+        view::ensure_no_copy(site)?;
+        // This refuses an unknown host before anything is stored.
+        plan_evacuation(site, host, restarts)?;
+        match execution.is_dry_run {
+            true => Ok(()),
+            false => site.change_table(|table| Ok(table.evacuated.insert(host.into()))).map(drop),
+        }
+    });
+    let mut rows = Vec::new();
+    let emptied = on_volumes_of(sites, host, |site| {
+        view::ensure_no_copy(site)?;
+        rows.extend(move_all(site, host, restarts, execution)?);
+        Ok(())
+    });
+    closed.and(emptied)?;
+    for row in left_behind(sites, others, host)? {
+        (execution.report)(&row);
+        rows.push(row);
+    }
+    Ok(rows)
+}
+
+fn move_all(
     site: &Site,
     host: &str,
     restarts: bool,
     execution: &Execution<'_>,
 ) -> Result<Vec<Row>> {
-    view::ensure_no_copy(site)?;
-    // This refuses an unknown host before anything is stored.
-    plan_evacuation(site, host, restarts)?;
-    if !execution.is_dry_run {
-        // First, so that nothing starts there after the plan was made.
-        site.change_table(|table| Ok(table.evacuated.insert(host.into())))?;
-    }
     let mut rows = plan_evacuation(site, host, restarts)?;
     carry_out(site, &mut rows, execution)?;
     if !execution.is_dry_run {
@@ -74,35 +127,68 @@ pub fn evacuate(
         carry_out(site, &mut late, execution)?;
         rows.extend(late);
     }
-    let reports = view::read_with(site, |_| false)?.reports.into_iter();
-    for name in reports.filter(|report| report.host == host).flat_map(|report| report.others) {
-        errln!("the domain {name} is no workload of this volume, and stays on {host}");
-    }
     Ok(rows)
 }
 
-/// Lets an evacuated machine take workloads again.
-pub fn end_evacuation(site: &Site, host: &str) -> Result<()> {
-    view::ensure_no_copy(site)?;
-    if !site.table()?.evacuated.contains(host) {
-        // This refuses an unknown host.
-        plan_evacuation(site, host, false)?;
+/// The workloads that stay on a host because their volumes were not evacuated. Its agent also knows
+/// those of volumes that this machine lacks. Names the domains that are not under HA.
+fn left_behind(sites: &[Site], others: &[Site], host: &str) -> Result<Vec<Row>> {
+    let mut staying = BTreeMap::new();
+    let mut domains = BTreeSet::new();
+    let mut known = BTreeSet::new();
+    for site in sites {
+        let view = view::read_with(site, |_| false)?;
+        for report in view.reports.iter().filter(|report| report.host == host) {
+            let why = "it belongs to a volume that is not mounted here: evacuate from its host";
+            let names = report.of_other_volumes.iter().filter(|_| view.is_current(report));
+            staying.extend(names.map(|name| (name.clone(), why.to_owned())));
+            domains.extend(report.others.clone());
+        }
+        known.extend(view.table.workloads.into_keys());
     }
-    site.change_table(|table| Ok(table.evacuated.remove(host))).map(drop)
+    staying.retain(|name, _| !known.contains(name));
+    for site in others {
+        let point = site.point.display();
+        let view = view::read(site).with_context(|| format!("{point} may have workloads there"))?;
+        staying.retain(|name, _| !view.table.workloads.contains_key(name));
+        let members = view.members().into_iter().filter(|_| !view.is_copy());
+        for name in members.filter(|member| member.host == host).flat_map(|member| member.running) {
+            staying.insert(name.into(), format!("it belongs to {point}: omit --volume"));
+        }
+        known.extend(view.table.workloads.keys().cloned());
+    }
+    for name in domains.difference(&known).filter(|name| !staying.contains_key(*name)) {
+        errln!("the domain {name} is no workload, and stays on {host}");
+    }
+    let row = |(name, why)| Row { name, from: host.into(), to: None, error: Some(why) };
+    Ok(staying.into_iter().map(row).collect())
 }
 
-/// Removes a machine that is gone for good.
-pub fn forget(site: &Site, host: &str) -> Result<()> {
-    let view = view::read(site)?;
-    let member = view.members().into_iter().find(|member| member.host == host);
-    let member = member.with_context(|| unknown(host))?;
-    let is_idle = matches!(member.availability, Availability::Down | Availability::NoAgent);
-    ensure!(
-        is_idle && member.running.is_empty(),
-        "host {host} has an agent or workloads; nothing was done"
-    );
-    site.records::<Report>()?.remove(&table::report_of(host))?;
-    site.change_table(|table| Ok(table.evacuated.remove(host))).map(drop)
+/// Lets an evacuated machine take the workloads of these volumes again.
+pub fn end_evacuation(sites: &[Site], host: &str) -> Result<()> {
+    on_volumes_of(sites, host, |site| {
+        view::ensure_no_copy(site)?;
+        match site.table()?.evacuated.contains(host) {
+            true => site.change_table(|table| Ok(table.evacuated.remove(host))).map(drop),
+            false => Ok(()),
+        }
+    })
+}
+
+/// Removes a machine that is gone for good from these volumes.
+pub fn forget(sites: &[Site], host: &str) -> Result<()> {
+    on_volumes_of(sites, host, |site| {
+        let view = view::read(site)?;
+        let member = view.members().into_iter().find(|member| member.host == host);
+        let member = member.with_context(|| unknown(host))?;
+        let is_idle = matches!(member.availability, Availability::Down | Availability::NoAgent);
+        ensure!(
+            is_idle && member.running.is_empty(),
+            "host {host} has an agent or workloads; nothing was done"
+        );
+        site.records::<Report>()?.remove(&table::report_of(host))?;
+        site.change_table(|table| Ok(table.evacuated.remove(host))).map(drop)
+    })
 }
 
 /// Mends broken rules, and evens out the load.

@@ -1,7 +1,7 @@
 //! Adds and removes the rules that keep workloads apart, together, or on named machines.
 
 use anyhow::{Result, bail, ensure};
-use lunfs_rules::ha::records::{AGENT_VERSION, Report};
+use lunfs_rules::ha::records::{KNOWS_CATALOG, Report};
 use lunfs_rules::ha::rules::{self, Demand, Rule};
 use lunfs_terminal::out::errln;
 
@@ -14,7 +14,7 @@ pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
     for workload in &rule.workloads {
         table::get(&mut view.table, workload)?;
     }
-    let is_too_old = |report: &&Report| report.version < AGENT_VERSION && view.is_current(report);
+    let is_too_old = |report: &&Report| report.version < KNOWS_CATALOG && view.is_current(report);
     if let Some(Report { host, .. }) = view.reports.iter().find(is_too_old) {
         bail!("the agent of host {host} would not obey it: upgrade lunfs there first");
     }

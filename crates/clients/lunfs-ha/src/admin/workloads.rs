@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use lunfs_api::ha::{self, WorkloadState};
 use lunfs_rules::ha::records::{Catalog, Wanted};
+use lunfs_rules::quoted;
 use lunfs_terminal::out::errln;
+use lunfs_vm::libvirt::Domain;
 
 use super::add::ensure_unique;
 use crate::site::Site;
 use crate::snapshots::Snapshots;
 use crate::table::{self, Definition};
-use crate::virsh::Domain;
 use crate::{locks, markers, merge, rehoming, view};
 
 /// How long a command waits for an agent, beyond the time for a shutdown.
@@ -61,7 +62,8 @@ pub fn remove(site: &Site, name: &str) -> Result<ha::Workload> {
         let is_stopped = is_free && !workload.is_due();
         ensure!(
             workload.is_domain || is_stopped || last.state == WorkloadState::Dormant,
-            "{name} is a command that may be running; run `lunfs ha stop {name}` first"
+            "{name} is a command that may be running; run `lunfs ha stop {}` first",
+            quoted(name)
         );
         table.workloads.remove(name);
         Ok(table.clone())

@@ -5,19 +5,20 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Error, Result};
 use lunfs_api::ha::{Lease, Peer};
+use lunfs_client::local_files;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::agent::{Event, Found};
 use lunfs_rules::ha::records::Table;
 use lunfs_rules::ha::view::View;
 use lunfs_sys::boottime;
+use lunfs_vm::libvirt::{self, Domain};
 
 use super::Agent;
 use crate::machines::{Machines, are_changes_announced, mount_of_peer};
 use crate::site::{Site, mount_of};
 use crate::table::{CATALOG, TABLE, workload_of};
 use crate::ticket::{Fact, Target, Ticket};
-use crate::virsh::{self, DEFINED, Domain, RUNNING};
 use crate::{markers, merge, view};
 
 /// While some host announces nothing, all records are read at each tick for this long after a
@@ -175,13 +176,13 @@ impl Reader {
     /// The domains that libvirt has here, and that have changed since they were reconciled.
     fn changed(&mut self, view: &View, tickets: &[Ticket]) -> BTreeSet<String> {
         let stamp = |(name, domain): (&String, &Domain)| {
-            let files = [domain.file(DEFINED, "xml"), domain.snapshots(), merge::origin_of(name)];
             let mut own =
                 tickets.iter().filter(|ticket| workload_of(&ticket.order.lock) == Some(name));
             let is_steady =
                 own.any(|ticket| ticket.is(Fact::Attached) && !ticket.is(Fact::Reverting));
-            let times = files.map(virsh::modified);
-            let [config, ..] = times;
+            let config = domain.config_saved();
+            let snapshots = local_files::modified(domain.snapshots());
+            let times = [config, snapshots, local_files::modified(merge::origin_of(name))];
             let revision = (!is_steady).then_some(view.catalog.revision);
             (config.is_some() || is_steady).then(|| (name.clone(), Stamp { times, revision }))
         };
@@ -200,7 +201,7 @@ impl Reader {
     /// The workloads that have a ticket or a process here.
     fn find(&self, table: &Table, tickets: &[Ticket]) -> BTreeMap<String, Found> {
         // After an error, a domain is left alone until the next tick. Its guard keeps its lock.
-        let running = virsh::names_in(RUNNING, ".pid").unwrap_or_default();
+        let running = libvirt::started().unwrap_or_default();
         let is_running = |name: &str| {
             running.contains(name) && self.domains.get(name).is_some_and(Domain::is_running)
         };

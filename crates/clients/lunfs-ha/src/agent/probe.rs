@@ -11,11 +11,11 @@ use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::{Catalog, Needs, Table};
 use lunfs_sys::{boottime, locked};
+use lunfs_vm::libvirt::{self, Domain};
 
 use crate::markers;
 use crate::site::Site;
 use crate::storage::Volumes;
-use crate::virsh::{self, Domain};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between two calls of a libvirt that answers.
@@ -41,7 +41,7 @@ pub struct Probe {
 
 /// Why libvirt cannot be used.
 pub fn libvirt_fault() -> Option<Cause> {
-    let error = virsh::run(&["hostname"], "").err()?;
+    let error = libvirt::ping().err()?;
     Some(Cause::new(Kind::NoLibvirt, format!("libvirt does not answer: {error:#}")))
 }
 

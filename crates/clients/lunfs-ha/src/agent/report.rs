@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lunfs_api::ha::{Lease, Load, Summary};
 use lunfs_api::request;
+use lunfs_client::local_files;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::lock::Presence;
@@ -14,12 +15,13 @@ use lunfs_rules::ha::records::{AGENT_VERSION, Report, Roster};
 use lunfs_rules::ha::rules::Demand;
 use lunfs_sys::text::encode;
 use lunfs_sys::{boottime, now_ms};
+use lunfs_vm::libvirt;
 
 use super::probe::Findings;
 use super::{Agent, TICK, load};
 use crate::machines::alias_of;
 use crate::table::report_of;
-use crate::{view, virsh};
+use crate::{markers, view};
 
 /// How often the load is measured. It goes to the board; older agents need it in the report.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,7 +91,9 @@ impl Agent<'_, '_> {
             format!("{}-{:08x}", view.volume, crc32c::crc32c(encode(&self.site.point).as_bytes()));
         let path = Path::new(NAMES).join(key);
         // An unreadable file keeps the old name for the next agent or mount.
-        let Ok(old) = virsh::read_note(&path).map(Option::unwrap_or_default) else { return Ok(()) };
+        let Ok(old) = local_files::read_note(&path).map(Option::unwrap_or_default) else {
+            return Ok(());
+        };
         let is_gone =
             |report: &Report| report.host == old && !view.mounts.contains_key(&report.mount);
         if old != *new && view.reports.iter().any(is_gone) {
@@ -127,12 +131,17 @@ impl Agent<'_, '_> {
             uri: self.options.uri.into(),
             libvirt,
             obstacles,
-            others: virsh::running(),
+            others: libvirt::running(),
             has_namesake: self.published.taken,
             ..old.clone()
         };
         self.rules.describe(boottime(), &mut new);
         new.others.retain(|name| !new.running.contains(name));
+        // One whose marker cannot be read may be a workload.
+        let is_of_other = |name: &&String| {
+            !view.table.workloads.contains_key(*name) && markers::is_marked(name).unwrap_or(true)
+        };
+        new.of_other_volumes = new.others.iter().filter(is_of_other).cloned().collect();
         let departed = self.departed()?;
         let is_reported = |mount: &MountId| old.departed.iter().any(|(known, _)| known == mount);
         let has_news = departed.iter().any(|(mount, _)| !is_reported(mount));

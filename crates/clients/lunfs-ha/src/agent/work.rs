@@ -8,19 +8,19 @@ use anyhow::{Context, Result, ensure};
 use lunfs_rules::ha::agent::{Failure, Job};
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::Mode;
-use lunfs_rules::ha::records::{AGENT_VERSION, Needs, Report, Workload};
+use lunfs_rules::ha::records::{KNOWS_CATALOG, Needs, Report, Workload};
 use lunfs_sys::text::decode;
+use lunfs_vm::Hypervisor as _;
+use lunfs_vm::libvirt::{self, Domain, Libvirt, Xml, pools};
 use rustix::process::Signal;
 
 use super::probe;
 use crate::cgroup::Cgroup;
-use crate::definition::{Place, Xml};
 use crate::locks::{self, Claim, Request};
 use crate::site::Site;
 use crate::storage::Volumes;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{Fact, Target, Ticket};
-use crate::virsh::{self, Domain};
 use crate::{domains, merge, reaper, snapshots};
 
 /// A workload, as a job needs it.
@@ -59,7 +59,6 @@ impl<'s> Work<'s> {
         claim: Option<(Claim<'_>, u64)>,
         to: Option<Report>,
     ) -> Result<(), Failure> {
-        let virsh = |command| self.domain.run(command, &[], "").map(drop);
         match job {
             Job::Start => {
                 let (claim, token) = claim.expect("a start has its lock");
@@ -69,13 +68,11 @@ impl<'s> Work<'s> {
                     .inspect_err(|_| drop(claim.ticket.note(Fact::Ended)));
             }
             Job::Adopt => self.adopt(),
-            Job::Shutdown if self.workload.is_domain => virsh("shutdown"),
+            Job::Shutdown if self.workload.is_domain => self.domain.shut_down(),
             Job::Shutdown => self.signal(Signal::TERM),
-            // If libvirt is down, it finds the end later.
-            Job::Kill if self.workload.is_domain => virsh("destroy")
-                .or_else(|error| Ok(self.domain.qemu()?.ok_or(error)?.signal(Signal::KILL)?)),
+            Job::Kill if self.workload.is_domain => self.domain.kill(),
             Job::Kill => self.signal(Signal::KILL),
-            Job::Resume => virsh("resume"),
+            Job::Resume => self.domain.resume(),
             Job::Migrate(_) => to.context("it has no agent").and_then(|to| self.migrate(&to)),
             Job::Examine => self.examine(),
             Job::Reconcile => self.reconcile(),
@@ -124,7 +121,8 @@ impl<'s> Work<'s> {
             return Err(Failure::Refused(why));
         }
         let obstacle = || probe::obstacle(site, &mut Volumes::default(), domain.as_ref(), &needs);
-        obstacle().map_or(Ok(()), |cause| Err(Failure::NotReady(cause)))?;
+        let cause = obstacle().or_else(|| domains::missing_state(name, &needs));
+        cause.map_or(Ok(()), |cause| Err(Failure::NotReady(cause)))?;
         let Some(domain) = &domain else {
             return self.start_command(&claim.ticket, &stored, token).map_err(failure);
         };
@@ -152,20 +150,19 @@ impl<'s> Work<'s> {
 
     /// The agent of the destination restores the snapshots, or else this one's next `Reconcile`.
     fn migrate(&self, to: &Report) -> Result<()> {
-        if to.version >= AGENT_VERSION {
+        if to.version >= KNOWS_CATALOG {
             snapshots::lift(self.site, &self.domain)?;
         }
-        let options = ["--live", "--persistent", "--auto-converge", "--desturi", &to.uri];
-        self.domain.run("migrate", &options, "").map(drop)
+        self.domain.migrate(&to.uri)
     }
 
     fn examine(&self) -> Result<()> {
         let is_unused = |ticket: &Ticket| !ticket.is(Fact::Attached) && !ticket.is_owned();
         let unused = Vec::from_iter(self.tickets()?.into_iter().filter(is_unused));
         // A libvirt that is down starts nothing, and the next one calls the hook again.
-        let is_down = |error| if virsh::has_daemon() { Err(error) } else { Ok(String::new()) };
-        let active = virsh::run(&["list", "--name"], "").or_else(is_down)?;
-        if !active.lines().any(|line| line.trim() == self.domain.name) {
+        let is_down = |error| if libvirt::has_daemon() { Err(error) } else { Ok(Vec::new()) };
+        let active = Libvirt.list(true).or_else(is_down)?;
+        if !active.contains(&self.domain.name) {
             unused.iter().try_for_each(|ticket| ticket.note(Fact::Ended))?;
         }
         Ok(())
@@ -203,34 +200,17 @@ impl<'s> Work<'s> {
 
 /// A pool on a volume that was mounted late starts a moment after the mount.
 fn inactive_pool(needs: &Needs) -> Option<Cause> {
-    let pool = needs.pools.keys().find(|pool| matches!(virsh::is_pool_active(pool), Ok(false)))?;
+    let pool = needs.pools.keys().find(|pool| matches!(pools::is_active(pool), Ok(false)))?;
     Some(Cause::new(Kind::NoFile, format!("the pool {pool} is not active")))
-}
-
-/// libvirt knows only the volumes that a pool had at its last refresh. A start says what else
-/// fails.
-fn refresh_pools(xml: &Xml<'_>) {
-    for layer in xml.layers() {
-        if let Place::Volume(pool, volume) = layer.place
-            && virsh::run(&["vol-path", "--pool", pool, "--vol", volume], "").is_err()
-        {
-            drop(virsh::run(&["pool-refresh", "--pool", pool], ""));
-        }
-    }
 }
 
 fn start_domain(domain: &Domain, stored: &Definition) -> Result<()> {
     snapshots::disown_if_untracked(domain)?;
     // This machine may have it under a former name. Its UUID finds it.
     merge::define(domain, stored).or_else(|error| {
-        let rename = || domain.run("domrename", &["--new-name", &domain.name], "");
-        ensure!(domain.config()?.is_none() && rename().is_ok(), error);
+        ensure!(domain.config()?.is_none() && domain.take_name().is_ok(), error);
         merge::define(domain, stored)
     })?;
-    refresh_pools(&Xml::parse(&stored.xml)?);
-    // A state that libvirt has saved on this machine is older than the disks.
-    match domain.run("start", &["--force-boot"], "") {
-        Err(error) if !domain.is_running() => Err(error),
-        _ => Ok(()),
-    }
+    pools::refresh(&Xml::parse(&stored.xml)?);
+    domain.boot()
 }

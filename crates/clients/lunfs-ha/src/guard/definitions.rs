@@ -10,22 +10,22 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use lunfs_client::local_files;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::definition::{Recorder, Usage};
 use lunfs_sys::run::moved::last_move;
 use lunfs_sys::{boottime, locked};
+use lunfs_vm::libvirt::{self, Domain, Xml};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
 use super::{Guarded, Table};
-use crate::definition::Xml;
 use crate::merge::{self, Seen};
 use crate::site::Site;
 use crate::snapshots;
 use crate::storage::Storage;
 use crate::table::Definition;
 use crate::ticket::{Fact, Ticket};
-use crate::virsh::{self, DEFINED, Domain, RUNNING};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(1);
@@ -100,7 +100,7 @@ pub fn run(table: &Table) {
 /// Waits until libvirt saves a status, or `limit` has passed.
 fn wait(changes: Option<&OwnedFd>, limit: Duration) {
     let watch = |queue: &&OwnedFd| {
-        inotify::add_watch(queue, RUNNING, inotify::WatchFlags::MOVED_TO).is_ok()
+        inotify::add_watch(queue, libvirt::RUNNING, inotify::WatchFlags::MOVED_TO).is_ok()
     };
     let Some(changes) = changes.filter(watch) else { return std::thread::sleep(limit) };
     let limit = Timespec { tv_sec: 0, tv_nsec: limit.subsec_nanos().into() };
@@ -148,7 +148,7 @@ impl Followed {
         let is_exposed = recorder.is_exposed()
             || lifted.is_some_and(|(request, _)| request.usage != recorder.seen);
         change(table, ticket, |guarded| guarded.expose(is_exposed));
-        let saved = [domain.file(DEFINED, "xml"), domain.snapshots()].map(virsh::modified);
+        let saved = [domain.config_saved(), local_files::modified(domain.snapshots())];
         let request = Request { usage: recorder.seen.clone(), saved };
         let is_due = self.written.as_ref() != Some(&request) && (is_exposed || !self.is_in_transit);
         if is_due && self.writing.is_none() && now >= self.next_try {
@@ -167,7 +167,7 @@ impl Followed {
     }
 
     fn read_status(&mut self, domain: &Domain) {
-        let saved = virsh::modified(domain.file(RUNNING, "xml"));
+        let saved = domain.status_saved();
         // Two saves within one tick of the kernel's clock have the same time.
         let is_old = saved.is_some_and(|at| at.elapsed().is_ok_and(|age| age > INTERVAL));
         if saved == self.saved && is_old {

@@ -34,6 +34,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use lunfs_client::process::{Families, Process};
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::Cause;
 use lunfs_rules::ha::ward::{Verdict, Ward};
@@ -42,7 +43,6 @@ use rustix::process::{Pid, Signal};
 
 use self::watchdog::Watchdog;
 use crate::cgroup::Cgroup;
-use crate::process::{Families, Process};
 use crate::site::Launch;
 use crate::ticket::{self, DIRECTORY, Fact, Target, Ticket};
 

@@ -10,17 +10,17 @@ use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::location::mounted_at;
+use lunfs_client::process::Process;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::{Cause, Kind, Trouble};
 use lunfs_rules::ha::ward::Verdict;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, boottime, locked};
+use lunfs_vm::libvirt::Xml;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 use rustix::io::Errno;
 
 use super::{Guarded, Table, leases};
-use crate::definition::Xml;
-use crate::process::Process;
 use crate::site::Answer;
 use crate::storage::{Storage, Volumes};
 use crate::ticket::Ticket;
@@ -125,7 +125,7 @@ impl Pass<'_> {
         };
         let status = domain.status().ok().flatten().unwrap_or_default();
         let Ok(xml) = Xml::parse(&status) else { return fault };
-        if xml.is_dumping() {
+        if xml.job() == Some("dump") {
             return Some(Cause::new(Kind::Busy, "libvirt dumps its memory"));
         } else if xml.is_in_transit() {
             return of_state(&xml);

@@ -1,6 +1,5 @@
 //! On Proxmox VE, whose own HA restarts VMs, the guard only kills those of a fenced node.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -8,12 +7,8 @@ use lunfs_sys::text::encode;
 use lunfs_sys::{FILE_EXPORTS, file_exports};
 use rustix::process::Signal;
 
-use crate::process::Process;
 use crate::site::Site;
 use crate::ticket::{GuardOrder, Target, Ticket};
-
-/// The PID files of qemu-server.
-const RUNNING: &str = "/var/run/qemu-server";
 
 /// Whether this machine has the HA of Proxmox VE, which needs the watchdog for itself.
 pub fn is_installed() -> bool {
@@ -51,12 +46,8 @@ pub(super) fn kill_users(images: &Path, point: &str) {
         Some(export) => export.source == point && (file.starts_with(&named) || is_image(file)),
         None => file.starts_with(images) || file.starts_with(&named),
     };
-    // A VM that an error hides can write no disk any more, and the others must still end.
-    let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
-    for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "pid")) {
-        let qemu = Process::of_file(&file, &file.to_string_lossy()).ok().flatten();
-        if let Some(qemu) = qemu.filter(|qemu| qemu.open_files().any(|(_, file)| is_lost(&file))) {
-            let name = file.file_stem().unwrap_or_default().to_string_lossy();
+    for (name, qemu) in lunfs_vm::proxmox::processes() {
+        if qemu.open_files().any(|(_, file)| is_lost(&file)) {
             let result = qemu.signal(Signal::KILL);
             tracing::error!(event = "killed", %name, ?result, "this node is fenced: its VM ends");
         }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use lunfs_client::process::Process;
 use lunfs_rules::Instant;
 use lunfs_rules::ha::ward::{Verdict, Ward};
 use lunfs_sys::{boottime, locked};
 
 use super::{Guarded, Table, leases};
-use crate::process::Process;
 use crate::ticket::{Fact, Target, Ticket};
 
 const INTERVAL: Duration = Duration::from_millis(50);

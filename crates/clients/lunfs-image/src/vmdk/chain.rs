@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use lunfs_vm::Sectors;
+use lunfs_vmware::Sectors;
 
 use super::Descriptor;
 use super::link::Link;

@@ -89,7 +89,7 @@ impl Link {
             }
             _ => None,
         });
-        lunfs_vm::loss(&of_descriptor, &self.descriptor.unknown)
+        lunfs_vmware::loss(&of_descriptor, &self.descriptor.unknown)
             .into_iter()
             .chain(unclean)
             .collect()

@@ -20,7 +20,8 @@ use lunfs_format::xattr::CONVERSION_XATTR;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::kill_on_parent_exit;
 use lunfs_terminal::out::errln;
-use lunfs_vm::{Placement, Sectors, Vm, libvirt};
+use lunfs_vm::translate::{Placement, libvirt};
+use lunfs_vmware::{Sectors, Vm};
 use rustix::fs::OFlags;
 
 use super::stages::snapshot_name;

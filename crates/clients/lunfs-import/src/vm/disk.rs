@@ -45,7 +45,8 @@ pub struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    fn of_vm(import: &'a VmImport<'a>, index: usize, to: Disk) -> Result<Transfer<'a>> {
+    /// The disk at `index` in the VM, if `to` is that.
+    pub fn of_vm(import: &'a VmImport<'a>, index: usize, to: Disk) -> Result<Transfer<'a>> {
         let (from, is_named) = (&import.vm.disks[index], to.exists()?);
         let (peer, state) = match from.opened.top.first().filter(|_| from.is_shared) {
             // By its whole path, so that a copy of a cluster never gets the disk of its original.
@@ -117,7 +118,7 @@ impl<'a> Transfer<'a> {
         if self.from.is_shared {
             let why = format!(
                 "{shown} exists, and is no import of the shared disk {} as it is now. Give the \
-                 source as before, or another --to; or delete it with all VMs that have it",
+                 source as before, or another --to",
                 self.peer.path
             );
             return Ok((!is_same).then_some(why));
@@ -140,10 +141,7 @@ impl<'a> Transfer<'a> {
             let is_instant = self.import.order.mode == Mode::Instant;
             return Ok((source.is_some() && !is_instant).then_some(why));
         };
-        Ok(Some(format!(
-            "{shown} exists, and {why}. Give another --name or --vmid, or delete all disks of \
-             that VM if you do not need what it has written"
-        )))
+        Ok(Some(format!("{shown} exists, and {why}. Give another --name or --vmid")))
     }
 
     fn lacks_snapshots(&self) -> Result<bool> {
@@ -152,7 +150,8 @@ impl<'a> Transfer<'a> {
         Ok(self.from.snapshots.iter().any(lacks))
     }
 
-    fn has_identity(&self) -> Result<bool> {
+    /// Whether it was imported from this disk, as the VM is now.
+    pub fn has_identity(&self) -> Result<bool> {
         Ok(self.to.xattr(IMPORTED_XATTR)?.as_deref() == Some(self.identity.as_bytes()))
     }
 
@@ -253,7 +252,7 @@ impl<'a> Transfer<'a> {
     }
 
     fn key(&self) -> String {
-        ids::key(&ids::peer(self.import.vm.inventory, &self.import.vm.found, 0))
+        self.import.layout.key.clone()
     }
 
     fn attributes(&self) -> Vec<(Vec<u8>, Vec<u8>)> {

@@ -1,24 +1,27 @@
 //! Gives VMs their IDs in Proxmox VE.
 //!
 //! Invariant: a VM whose import has begun keeps its ID, whichever other VMs the source has by then.
-//! Its disks tell that: a partial one by its role, a named one by an attribute.
+//! Its reservation tells that, or its disks: a partial one by its role, a named one by an
+//! attribute.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
+use lunfs_api::ErrorKind;
 use lunfs_api::transfer::Peer;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::if_found;
+use lunfs_client::failure::{if_found, refused};
 use lunfs_format::xattr::IMPORTED_VM_XATTR;
 use lunfs_image::survey::Found;
 use lunfs_mover::plan::digest;
 use lunfs_paths::resolve::{self, Target};
 use lunfs_sys::text::encode;
-use lunfs_vm::proxmox::cluster::{self, GUESTS};
-use lunfs_vm::proxmox::existing::Config;
+use lunfs_vm::proxmox::cluster::Storage;
+use lunfs_vm::proxmox::config::Config;
+use lunfs_vm::{proxmox, translate};
+use lunfs_vmware::Vm;
 
 use super::inventory::Inventory;
 use super::order::Ids;
@@ -26,6 +29,8 @@ use super::places;
 
 /// The highest ID of Proxmox VE. It owns the shared disks, and no VM gets it.
 pub(super) const ID_MAX: u32 = 999_999_999;
+/// Begins the task that reserves an ID.
+const TASK: &str = "importing ";
 
 /// Stands for a disk of a VM, whatever its contents.
 pub(super) fn peer(inventory: &Inventory<'_>, found: &Found, index: usize) -> Peer {
@@ -44,34 +49,24 @@ pub(super) fn test_key(first: &Peer) -> String {
     digest(&format!("{} test", key(first)))
 }
 
-/// The node of each guest in the list of Proxmox VE. Other machines have no list.
-pub(super) fn guests(list: &Path) -> Result<BTreeMap<u32, String>> {
-    let text = match fs::read(list) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        text => text.with_context(|| format!("cannot read {}", encode(list)))?,
-    };
-    cluster::guests(&text).context(encode(list))
+/// The task that reserves the ID of the VM with this key.
+pub(super) fn task(key: &str) -> String {
+    format!("{TASK}{key}")
 }
 
-/// Whether Proxmox VE has a VM with this ID and this volume.
-pub(super) fn has_volume(id: u32, volume: &str) -> Result<bool> {
-    let Some(node) = guests(Path::new(GUESTS))?.remove(&id) else { return Ok(false) };
-    let path = format!("/etc/pve/nodes/{node}/qemu-server/{id}.conf");
-    match fs::read_to_string(&path) {
-        // It is a container.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-        text => Ok(Config(&text.context(path)?).drives().any(|drive| drive.volume == volume)),
-    }
+/// Whether a configuration of Proxmox VE has the UUID and the name that an import gives a VM.
+pub(super) fn resembles(config: Config<'_>, vm: &Vm) -> bool {
+    let has_uuid = vm.guest_uuid.is_some() && config.uuid() == vm.guest_uuid;
+    has_uuid && config.value("name") == Some(&translate::proxmox::dns_name(&vm.name))
 }
 
-/// The version of the QEMU of Proxmox VE, if this machine is a node.
-pub fn installed_qemu() -> Option<(u32, u32)> {
-    Path::new(GUESTS).exists().then_some(())?;
-    let output = Command::new("kvm").arg("--version").stdin(Stdio::null()).output().ok()?;
-    let (_, version) = str::from_utf8(&output.stdout).ok()?.split_once("version ")?;
-    let mut numbers =
-        version.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().ok());
-    numbers.next()?.zip(numbers.next()?)
+/// Fails if a storage has disks of the import of another VM under an ID.
+pub(super) fn ensure_unused(to: &Path, id: u32, key: &str) -> Result<()> {
+    let mut imports = Taken::read(to)?.imported.into_iter();
+    let is_taken = imports.any(|(other, taken)| taken == id && other != key);
+    let why = format!("the import of another VM has the ID {id}: give another --vmid");
+    ensure!(!is_taken, refused(ErrorKind::Exists, why));
+    Ok(())
 }
 
 /// The IDs that are in use.
@@ -80,25 +75,49 @@ struct Taken {
     all: BTreeSet<u32>,
     /// Those of imports, by their keys.
     imported: BTreeMap<String, u32>,
+    /// The configurations of the cluster.
+    configs: BTreeMap<u32, String>,
 }
 
 impl Taken {
+    /// Reads the guests of the cluster, and the images at `to` and on each storage: Proxmox VE
+    /// deletes those together with whichever guest gets their ID.
     fn read(to: &Path) -> Result<Taken> {
-        let all = guests(Path::new(GUESTS))?.into_keys().collect();
-        let mut taken = Taken { all, ..Taken::default() };
-        let images = to.join("images");
-        if places::existing(&images)?.is_none() {
-            return Ok(taken);
+        let mut taken = Taken { configs: proxmox::configs()?, ..Taken::default() };
+        taken.all.extend(proxmox::guests()?.keys().chain(taken.configs.keys()));
+        let storages = proxmox::storages()?.unwrap_or_default();
+        let dirs = storages.iter().map(Storage::images).chain([to.join("images")]);
+        for images in BTreeSet::from_iter(dirs) {
+            taken.add_images(&images)?;
         }
-        let Target::Directory(images) = resolve::target(&images)? else { return Ok(taken) };
+        for (id, config) in &taken.configs {
+            let key = Config(config).reserved_for().and_then(|task| task.strip_prefix(TASK));
+            taken.imported.extend(key.map(|key| (key.into(), *id)));
+        }
+        Ok(taken)
+    }
+
+    fn add_images(&mut self, images: &Path) -> Result<()> {
+        if places::existing(images)?.is_none() {
+            return Ok(());
+        }
+        let Target::Directory(images) = resolve::target(images)? else { return Ok(()) };
         ensure!(images.is_complete, "a member of the pool may have any ID");
         for part in images.parts {
             for name in names(&part.path)? {
                 let Ok(id) = name.parse() else { continue };
-                taken.add(id, &part.path.join(name))?;
+                self.add(id, &part.path.join(name))?;
             }
         }
-        Ok(taken)
+        Ok(())
+    }
+
+    /// The guest that resembles a VM, and has no disk of the import of another one. Its disks may
+    /// have left the volumes.
+    fn guest_like(&self, vm: &Vm) -> Option<u32> {
+        let is_other = |id: &u32| self.imported.values().any(|other| other == id);
+        let mut guests = self.configs.iter().filter(|(id, _)| !is_other(id));
+        guests.find(|(_, config)| resembles(Config(config), vm)).map(|(id, _)| *id)
     }
 
     fn add(&mut self, id: u32, dir: &Path) -> Result<()> {
@@ -156,38 +175,25 @@ impl<'a> Numbering<'a> {
 
     /// The IDs that a VM has, and else the next free ones.
     pub fn of(&mut self, inventory: &Inventory<'_>, found: &Found) -> Result<Ids> {
-        let (peer, first) = (peer(inventory, found, 0), self.first);
+        let peer = peer(inventory, found, 0);
+        let Ids { own, test } = self.first;
         Ok(Ids {
-            own: first.own.map(|first| self.take(&key(&peer), first)).transpose()?,
-            test: first.test.map(|first| self.take(&test_key(&peer), first)).transpose()?,
+            own: own.map(|first| self.take(&key(&peer), Some(&found.vm), first)).transpose()?,
+            test: test.map(|first| self.take(&test_key(&peer), None, first)).transpose()?,
         })
     }
 
-    fn take(&mut self, key: &str, first: u32) -> Result<u32> {
+    fn take(&mut self, key: &str, vm: Option<&Vm>, first: u32) -> Result<u32> {
         // Other commands may have taken IDs since the last VM.
         if !self.taken.imported.contains_key(key) {
-            let Taken { all, imported } = Taken::read(self.to)?;
+            let Taken { all, imported, configs } = Taken::read(self.to)?;
             self.taken.all.extend(all);
             self.taken.imported.extend(imported);
+            self.taken.configs = configs;
+        }
+        if let Some(id) = vm.and_then(|vm| self.taken.guest_like(vm)) {
+            self.taken.imported.entry(key.into()).or_insert(id);
         }
         self.taken.take(key, first)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use lunfs_harness::Scratch;
-
-    use super::*;
-
-    /// The new disks got the ID of another guest, which Proxmox VE deletes together with that.
-    #[test]
-    fn a_list_of_guests_that_cannot_be_read_is_not_empty() {
-        let scratch = Scratch::dir("guests");
-        let list = scratch.path().join("list");
-        assert!(guests(&list).unwrap().is_empty());
-        fs::write(&list, r#"{"ids": {"100": {}}}"#).unwrap();
-        assert_eq!(guests(&list).unwrap(), [(100, String::new())].into());
-        assert!(guests(scratch.path()).is_err());
     }
 }

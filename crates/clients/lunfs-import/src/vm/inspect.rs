@@ -6,7 +6,7 @@ use lunfs_image::sources::{Location, Sources};
 use lunfs_image::survey::{Found, VmDisk};
 use lunfs_mover::plan::{TEMPORARY, digest};
 use lunfs_terminal::size::Size;
-use lunfs_vm::{TPM, Vm};
+use lunfs_vmware::{TPM, Vm};
 
 use super::inventory::{Inventory, is_same};
 use super::stages::{Kept, snapshot_name};
@@ -18,14 +18,24 @@ pub(super) const BASE_SNAPSHOT: &str = "base";
 /// What the user says about the VMs.
 #[derive(Default)]
 pub struct Adjustments<'a> {
-    /// Nothing changes the source, so a VM with leftover locks counts as off.
-    pub is_frozen: bool,
+    /// The VMs whose source nothing changes, so that they count as off despite leftover locks.
+    pub frozen: Chosen<'a>,
     /// The devices and files to leave out.
     pub omitted: Vec<Omission<'a>>,
-    /// A TPM is replaced by an empty one.
-    pub renews_tpm: bool,
+    /// The VMs whose TPM is replaced by an empty one.
+    pub with_new_tpm: Chosen<'a>,
     /// Frozen links become snapshots.
     pub with_snapshots: bool,
+}
+
+/// The VMs that an option is given for. `None` stands for each.
+#[derive(Default)]
+pub struct Chosen<'a>(pub Vec<Option<&'a Found>>);
+
+impl Chosen<'_> {
+    fn has(&self, vm: &Found) -> bool {
+        self.0.iter().any(|chosen| chosen.is_none_or(|chosen| is_same(chosen, vm)))
+    }
 }
 
 /// A device or a file to leave out.
@@ -79,6 +89,8 @@ pub struct Inspected<'a> {
     pub lost: Vec<String>,
     /// The user says that nothing changes its source.
     pub is_frozen: bool,
+    /// The VMs that the user says so of.
+    frozen: Vec<&'a Found>,
     /// Its description as it was read.
     original: Vm,
 }
@@ -92,7 +104,7 @@ impl<'a> Inspected<'a> {
     ) -> Inspected<'a> {
         let mut found = inventory.reread(listed);
         let original = found.vm.clone();
-        if how.renews_tpm {
+        if how.with_new_tpm.has(listed) {
             found.vm.renew_tpm();
         }
         let own =
@@ -105,11 +117,12 @@ impl<'a> Inspected<'a> {
             disks: Vec::new(),
             obstacles: found.vm.obstacles.iter().map(|obstacle| obstacle.text.clone()).collect(),
             lost: found.vm.lost.clone(),
-            is_frozen: how.is_frozen,
+            is_frozen: how.frozen.has(listed),
+            frozen: inventory.vms.iter().filter(|vm| how.frozen.has(vm)).collect(),
             found,
             original,
         };
-        match vm.found.sign_of_life(vm.sources(), how.is_frozen) {
+        match vm.found.sign_of_life(vm.sources(), vm.is_frozen) {
             Ok(sign) => vm.sign_of_life = sign,
             Err(why) => vm.obstacles.push(format!("{why:#}")),
         }
@@ -144,7 +157,7 @@ impl<'a> Inspected<'a> {
         }
     }
 
-    fn open(&self, disk: &lunfs_vm::Disk) -> Result<Disk> {
+    fn open(&self, disk: &lunfs_vmware::Disk) -> Result<Disk> {
         let opened = self.found.open(self.sources(), disk, self.sign_of_life.is_some())?;
         ensure!(opened.size <= SIZE_MAX, "a disk has at most {}", Size(SIZE_MAX));
         chains::ensure_no_writer(&opened.chain)?;
@@ -167,7 +180,9 @@ impl<'a> Inspected<'a> {
              the directories of all its VMs, or shut those down and add --source-is-frozen"
         );
         for other in self.inventory.vms_with(top).filter(|other| !is_same(other, &self.found)) {
-            if let Some(sign) = other.sign_of_life(self.sources(), self.is_frozen)? {
+            if let Some(sign) = other
+                .sign_of_life(self.sources(), self.frozen.iter().any(|vm| is_same(vm, other)))?
+            {
                 bail!("it is shared with {:?}, which runs, as {sign} shows", other.vm.name);
             }
         }
@@ -199,7 +214,7 @@ impl<'a> Inspected<'a> {
         match self.found.unused_files(self.sources(), &disks) {
             Ok(mut names) if self.obstacles.is_empty() => {
                 names.retain(|name| !self.lost.iter().any(|loss| loss.contains(name)));
-                self.lost.extend(lunfs_vm::loss("files that none of its disks uses", &names));
+                self.lost.extend(lunfs_vmware::loss("files that none of its disks uses", &names));
             }
             Ok(_) => {}
             Err(why) => self.lost.push(format!("the other files of its directory ({why:#})")),

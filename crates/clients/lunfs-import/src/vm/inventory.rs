@@ -9,7 +9,7 @@ use lunfs_client::failure::refused;
 use lunfs_image::sources::Location;
 use lunfs_image::survey::{Found, Survey};
 use lunfs_sys::text::encode;
-use lunfs_vm::unescaped;
+use lunfs_vmware::unescaped;
 
 use crate::origins::Origins;
 

@@ -6,14 +6,15 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::{Disk, unique};
-use lunfs_client::failure::refused;
+use lunfs_api::request;
+use lunfs_client::disk::unique;
 use lunfs_mover::plan::digest;
 use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
-use lunfs_vm::proxmox::cluster::GUESTS;
-use lunfs_vm::{Connection, Placement, Vm, Written, libvirt, proxmox};
+use lunfs_vm::libvirt::{self, Domain};
+use lunfs_vm::translate::{self, Connection, Placement, Written};
+use lunfs_vm::{NewVm, proxmox};
+use lunfs_vmware::{TEXT_MAX, Vm};
 use rustix::fs::OFlags;
 
 use super::inspect::{self, Inspected, whole_identity};
@@ -32,21 +33,26 @@ pub struct Layout {
     to: PathBuf,
     /// Its ID in Proxmox VE.
     pub vmid: Option<u32>,
-    /// The options of `qm set` that complete it.
-    state_options: Vec<String>,
+    /// Stands for the VM, or for its test, on each of its disks.
+    pub(super) key: String,
+    /// The VM for its manager.
+    pub(super) new: NewVm,
+    /// Under libvirt, the file of its TPM, unless libvirt creates a directory for that.
+    pub(super) tpm: Option<PathBuf>,
     /// The disks, in the order of the VM.
     pub disks: Vec<PathBuf>,
     /// The place of each network card.
     pub connections: Vec<Connection>,
     /// The configuration.
     pub config: PathBuf,
-    /// Its text.
-    pub written: Written,
+    /// What that lacks.
+    pub lost: Vec<String>,
 }
 
 /// What the names of a VM's files depend on, besides its own name.
 struct Naming {
     vmid: Option<u32>,
+    key: String,
     suffix: &'static str,
     /// For each disk, its name if it is shared.
     shared: Vec<Option<String>>,
@@ -101,104 +107,138 @@ pub(super) fn base_path(to: &Path, base: &inspect::Disk) -> PathBuf {
 }
 
 impl Layout {
-    /// Chooses the names, and makes the configuration. Touches no file.
+    /// Chooses the names, and makes the configuration. Writes nothing.
     pub fn of(inspected: &Inspected<'_>, order: &Order<'_>, vmid: Option<u32>) -> Result<Layout> {
-        let (mut vm, mut lost) = (inspected.found.vm.clone(), None);
-        if let Some(twin) = inspected.inventory.twin(&inspected.found).filter(|_| vmid.is_none()) {
-            let file = inspected.inventory.shown(twin);
-            vm.guest_uuid = None;
-            lost = Some(format!("the UUID, which libvirt admits once, and {file} has too"));
-        }
-        let shared =
-            Vec::from_iter(inspected.disks.iter().map(|disk| shared_name(inspected, disk)));
-        let naming = Naming { vmid, suffix: "", shared };
-        let mut layout = Layout::new(&vm, order, naming, connections(&vm, order))?;
-        layout.written.lost.extend(lost);
+        let with = |vm: &Vm| {
+            let shared = inspected.disks.iter().map(|disk| shared_name(inspected, disk)).collect();
+            let key = ids::key(&ids::peer(inspected.inventory, &inspected.found, 0));
+            Layout::new(vm, order, Naming { vmid, key, suffix: "", shared }, connections(vm, order))
+        };
+        let vm = &inspected.found.vm;
+        let layout = with(vm)?;
+        let twin = match inspected.inventory.twin(&inspected.found) {
+            _ if vmid.is_some() => None,
+            Some(twin) => Some(inspected.inventory.shown(twin)),
+            None if order.name.is_some() => layout.other_domain_with_uuid(vm)?,
+            None => None,
+        };
+        let Some(twin) = twin else { return Ok(layout) };
+        let mut layout = with(&Vm { guest_uuid: None, ..vm.clone() })?;
+        layout.lost.push(format!("the UUID, which libvirt admits once, and {twin} has too"));
         Ok(layout)
     }
 
+    /// Names a domain of this machine that has the UUID of a VM, and is not this import of it.
+    fn other_domain_with_uuid(&self, vm: &Vm) -> Result<Option<String>> {
+        let Some(uuid) = &vm.guest_uuid else { return Ok(None) };
+        let is_own = self.stored_config()?.is_some_and(|text| text.contains(uuid));
+        let other = Domain::with_uuid(uuid)?.filter(|other| !is_own && other.name != self.new.name);
+        Ok(other.map(|other| format!("the domain {}", other.name)))
+    }
+
     /// Like [`Layout::of`], for a VM that exists beside that one, and has no network.
-    pub fn of_test(vm: &Vm, order: &Order<'_>, vmid: Option<u32>) -> Result<Layout> {
+    pub fn of_test(
+        inspected: &Inspected<'_>,
+        order: &Order<'_>,
+        vmid: Option<u32>,
+    ) -> Result<Layout> {
+        let vm = &inspected.found.vm;
+        let key = ids::test_key(&ids::peer(inspected.inventory, &inspected.found, 0));
         let mut vm = Vm { guest_uuid: vmid.and(vm.guest_uuid.clone()), ..vm.clone() };
         vm.disks.iter_mut().for_each(|disk| disk.is_shared = false);
-        let naming = Naming { vmid, suffix: "-test", shared: vec![None; vm.disks.len()] };
+        let naming = Naming { vmid, key, suffix: "-test", shared: vec![None; vm.disks.len()] };
         Layout::new(&vm, order, naming, vec![Connection::Down; vm.nics.len()])
     }
 
     fn new(
         vm: &Vm,
         order: &Order<'_>,
-        Naming { vmid, suffix, shared }: Naming,
+        Naming { vmid, key, suffix, shared }: Naming,
         connections: Vec<Connection>,
     ) -> Result<Layout> {
         let Order { to, devices, qemu, .. } = order;
         let name =
             order.name.unwrap_or(&vm.name).replace(|c: char| c.is_control() || c == '/', "_");
         let name = name[..name.floor_char_boundary(NAME_MAX)].to_owned() + suffix;
-        let (stem, indices) = (file_name(&name), 0..vm.disks.len());
-        let placement =
-            Placement { name, disks: Vec::new(), connections, devices: *devices, qemu: *qemu };
-        let placed = |disks| Placement { disks, ..placement.clone() };
-        let (disks, config, written);
+        // Its name in VMware becomes its title, which must not show a test as the real VM.
+        let vm = &Vm { name: vm.name.clone() + suffix, ..vm.clone() };
+        let stem = file_name(&name);
+        let mut placement =
+            Placement { name, connections, devices: *devices, qemu: *qemu, ..Placement::default() };
+        let mut new = NewVm { task: ids::task(&key), ..NewVm::default() };
+        let mut tpm = None;
+        let disks;
+        let config;
+        let written;
         if let Some((storage, id)) = order.storage.zip(vmid) {
-            let names = indices.map(|index| volume_name(id, index, shared[index].as_ref()));
+            let names =
+                (0..).zip(&shared).map(|(index, shared)| volume_name(id, index, shared.as_ref()));
             disks = Vec::from_iter(names.clone().map(|file| to.join("images").join(file)));
             config = to.join(format!("images/{id}/{id}.conf"));
-            let volumes = names.map(|file| format!("{storage}:{file}")).collect();
-            written = proxmox::config(vm, &placed(volumes))?;
+            placement.disks = names.map(|file| format!("{storage}:{file}")).collect();
+            written = translate::proxmox::config(vm, &placement)?;
+            new.name = proxmox::name_of(id);
+            new.new_drives = translate::proxmox::new_drives(vm, storage);
         } else {
             ensure!(to.to_str().is_some(), "libvirt needs a path in UTF-8");
-            disks = Vec::from_iter(indices.map(|index| match &shared[index] {
-                Some(name) => to.join(format!("{SHARED}/{name}.raw")),
-                None => to.join(format!("{stem}/{stem}-{index}.raw")),
-            }));
-            config = to.join(format!("{stem}/{stem}.xml"));
-            written = libvirt::domain(vm, &placed(disks.iter().map(encode).collect()))?;
+            let own = |end: &str| to.join(format!("{stem}/{stem}{end}"));
+            disks = Vec::from_iter((0..).zip(&shared).map(
+                |(index, shared): (usize, _)| match shared {
+                    Some(name) => to.join(format!("{SHARED}/{name}.raw")),
+                    None => own(&format!("-{index}.raw")),
+                },
+            ));
+            config = own(".xml");
+            placement.disks = disks.iter().map(encode).collect();
+            placement.variables = Some(encode(own(".nvram")));
+            placement.tpm = Some(encode(own(".tpm")));
+            placement.is_tpm_in_file = vm.has_new_tpm && libvirt::state::can_create_tpm();
+            tpm = placement.is_tpm_in_file.then(|| own(".tpm"));
+            written = translate::libvirt::domain(vm, &placement)?;
+            new.name = placement.name;
         }
-        let state_options = order.storage.map(|storage| proxmox::state_options(vm, storage));
-        let (state_options, connections) =
-            (state_options.unwrap_or_default(), placement.connections);
-        Ok(Layout { to: to.clone(), vmid, state_options, disks, connections, config, written })
+        let Written { text, lost } = written;
+        new.definition = text;
+        let connections = placement.connections;
+        Ok(Layout { to: to.clone(), vmid, key, new, tpm, disks, connections, config, lost })
     }
 
-    /// Whether Proxmox VE has a VM with its ID and its first disk.
-    pub(super) fn is_registered(&self, storage: Option<&str>) -> Result<bool> {
-        let Some((storage, id)) = storage.zip(self.vmid) else { return Ok(false) };
-        ids::has_volume(id, &format!("{storage}:{}", volume_name(id, 0, None)))
+    /// Whether its configuration is on the volume.
+    pub(super) fn is_configured(&self) -> Result<bool> {
+        Ok(places::existing(&self.config)?.is_some())
     }
 
-    /// Fails if the configuration would replace another, or the ID is another guest's.
-    pub(super) fn ensure_free(&self) -> Result<()> {
-        if let Some(id) = self.vmid {
-            let is_free = !ids::guests(Path::new(GUESTS))?.contains_key(&id);
-            let why = format!("Proxmox VE has a guest {id} already: give another --vmid");
-            ensure!(is_free, refused(ErrorKind::Exists, why));
+    /// The text of the configuration that is on the volume, if there is one.
+    pub(super) fn stored_config(&self) -> Result<Option<String>> {
+        let Some(file) = places::existing(&self.config)? else { return Ok(None) };
+        let mut bytes = Vec::new();
+        file.open(OFlags::RDONLY)?.take(TEXT_MAX as u64).read_to_end(&mut bytes)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).into()))
+    }
+
+    /// Why the configuration on the volume is not the one that this run would write.
+    pub(super) fn difference(&self) -> Result<Option<String>> {
+        let differs = self.stored_config()?.is_some_and(|text| text != self.new.definition);
+        Ok(differs.then(|| format!("{} exists, and differs", encode(&self.config))))
+    }
+
+    /// Creates the file of its TPM, unless an earlier run has.
+    pub(super) fn create_tpm(&self) -> Result<()> {
+        let Some(path) = &self.tpm else { return Ok(()) };
+        if places::existing(path)?.is_none() {
+            libvirt::state::create_tpm(&places::place(&self.to, path, 0, None)?.entry())?;
         }
-        places::existing(&self.config)?.map_or(Ok(()), |config| self.ensure_equal(&config))
-    }
-
-    fn ensure_equal(&self, file: &Disk) -> Result<()> {
-        let (mut old, new) = (Vec::new(), self.written.text.as_bytes());
-        file.open(OFlags::RDONLY)?.take(new.len() as u64 + 1).read_to_end(&mut old)?;
-        let why = format!(
-            "{} exists, and differs: remove it, or give another --name or --vmid",
-            file.shown()
-        );
-        ensure!(old == new, refused(ErrorKind::Exists, why));
         Ok(())
     }
 
-    /// Writes the configuration durably, unless an earlier run has.
+    /// Writes the configuration durably. Fails if a file has its name.
     pub(super) fn write_config(&self) -> Result<()> {
         let config = places::place(&self.to, &self.config, 0, None)?;
         let name = unique(".config-");
-        if config.exists()? {
-            return self.ensure_equal(&config);
-        }
         let path = config.dir().join(&name);
         let write = || {
             let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-            file.write_all(self.written.text.as_bytes())?;
+            file.write_all(self.new.definition.as_bytes())?;
             // Before it has its name, which a crash in between would give to a part of it.
             file.sync_all()?;
             config.sibling(&name).rename(&config)?;
@@ -211,13 +251,9 @@ impl Layout {
     /// The commands that make the VM known, and complete.
     pub fn next_steps(&self) -> Vec<String> {
         let path = encode(resolve::real(&self.config).as_ref().unwrap_or(&self.config));
-        let path = format!("'{}'", path.replace('\'', r"'\''"));
-        let Some(id) = self.vmid else {
-            return vec![format!("lunfs libvirt-xml <{path} | virsh define /dev/stdin")];
-        };
-        // `mv -n` succeeds even if it leaves the configuration of another guest.
-        let set = format!("[ ! -e {path} ] && qm set {id} {}", self.state_options.join(" "));
-        let set = (!self.state_options.is_empty()).then_some(set);
-        [format!("mv -n {path} /etc/pve/qemu-server/")].into_iter().chain(set).collect()
+        match self.vmid {
+            Some(id) => proxmox::register_commands(id, &path, &self.new.new_drives),
+            None => vec![libvirt::define_with_exports_command(&path)],
+        }
     }
 }

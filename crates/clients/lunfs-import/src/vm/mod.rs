@@ -8,17 +8,20 @@
 //!
 //! Invariants:
 //! - Disks get their names only if the VM was off, and the same, before and after all copies.
-//! - The configuration is written last, and replaces no file.
+//! - The configuration is written last, and replaces no file. Only then is the VM registered.
+//! - A VM that is in use is left alone.
 //! - Each step can be repeated after a kill. The source is only read.
 
 pub mod convert;
 mod disk;
+mod earlier;
 pub mod ids;
 pub mod inspect;
 pub mod inventory;
 pub mod layout;
 pub mod order;
 mod places;
+pub mod register;
 pub mod space;
 mod stages;
 mod trial;
@@ -32,7 +35,8 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::refused;
 use lunfs_mover::room::Room;
 use lunfs_terminal::progress::Progress;
-use lunfs_vm::{Devices, Vm};
+use lunfs_vm::translate::Devices;
+use lunfs_vmware::Vm;
 
 use self::disk::Transfer;
 use self::inspect::{Inspected, whole_identity};
@@ -52,12 +56,12 @@ pub struct VmImport<'a> {
 }
 
 /// What earlier runs have left.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum Earlier {
     /// Work remains.
     Unfinished,
-    /// Proxmox VE has the VM, or its test.
-    Registered,
+    /// The VM, or its test, is in use, for this reason.
+    InUse(String),
 }
 
 /// What a run has done.
@@ -67,6 +71,10 @@ pub struct Outcome {
     pub bytes: u64,
     /// The commands that the VM, or its test, needs before it can start.
     pub next_steps: Vec<String>,
+    /// The path of its configuration, if Proxmox VE has taken that.
+    pub config: Option<String>,
+    /// Its manager has it, from this run or an earlier one.
+    pub is_registered: bool,
     /// What people should know.
     pub warnings: Vec<String>,
 }
@@ -77,8 +85,7 @@ impl<'a> VmImport<'a> {
         let (name, obstacles) = (&vm.found.vm.name, vm.obstacles.join("; "));
         ensure!(obstacles.is_empty(), "nothing of {name:?} was imported: {obstacles}");
         let layout = Layout::of(&vm, order, ids.own).context("nothing was imported")?;
-        let test =
-            (order.mode == Mode::Test).then(|| Layout::of_test(&vm.found.vm, order, ids.test));
+        let test = (order.mode == Mode::Test).then(|| Layout::of_test(&vm, order, ids.test));
         Ok(VmImport { test: test.transpose()?, vm, layout, order })
     }
 
@@ -89,7 +96,7 @@ impl<'a> VmImport<'a> {
 
     /// All that the new VM lacks.
     pub fn lost(&self) -> Vec<String> {
-        let mut lost = [&self.vm.lost[..], &self.result().written.lost].concat();
+        let mut lost = [&self.vm.lost[..], &self.result().lost].concat();
         let with_snapshots = self.order.adjustments.with_snapshots;
         let left = self.vm.snapshots().into_iter().filter(|_| !with_snapshots);
         lost.extend(left.map(|snapshot| format!("the snapshot {snapshot:?} (see --snapshots)")));
@@ -120,12 +127,19 @@ impl<'a> VmImport<'a> {
     /// Imports the VM, or the frozen links of a running one.
     pub fn run(&self) -> Result<Outcome> {
         let mut outcome = Outcome::default();
-        if self.check().context("nothing was imported")? == Earlier::Registered {
-            let id = self.result().vmid.unwrap_or_default();
-            outcome.warnings.push(format!("it was imported before, and Proxmox VE has it as {id}"));
-            return Ok(outcome);
+        if let Earlier::InUse(why) = self.check().context("nothing was imported")? {
+            outcome.warnings.push(format!("it was imported before, and is left alone: {why}"));
+            return Ok(Outcome { is_registered: self.find_guest()?.is_some(), ..outcome });
         }
         let all = self.prepare(&mut outcome).context("nothing was imported")?;
+        let registers = self.order.registers || self.result().is_reserved()?;
+        // Before any disk bears the ID: Proxmox VE deletes such disks with whichever guest has it.
+        if registers && self.test.is_some() && !all.iter().all(|transfer| transfer.is_named) {
+            self.layout.vmid.map(|_| self.layout.reserve()).transpose()?;
+        }
+        if registers {
+            self.result().reserve()?;
+        }
         for transfer in all.iter().filter(|transfer| transfer.is_copied()) {
             outcome.bytes += transfer.copy()?;
         }
@@ -136,13 +150,24 @@ impl<'a> VmImport<'a> {
         };
         let (vm, disks) = self.without_shared(disks);
         convert::undo_interrupted(&disks)?;
-        let is_configured = places::existing(&self.result().config)?.is_some();
+        let is_configured = self.result().is_configured()?;
         if self.order.devices == Devices::Converted && !is_configured && !disks.is_empty() {
             outcome.warnings.push(convert::convert(&vm, &disks)?);
         }
-        // Last: after a crash before, no configuration leads to a VM that lacks a disk.
-        self.result().write_config()?;
-        Ok(Outcome { next_steps: self.result().next_steps(), ..outcome })
+        if is_configured {
+            let kept = self.result().difference()?;
+            outcome.warnings.extend(kept.map(|why| format!("{why}; it stays as it is")));
+        } else {
+            self.result().create_tpm()?;
+            // Last: after a crash before, no configuration leads to a VM that lacks a file.
+            self.result().write_config()?;
+        }
+        match registers {
+            true => {
+                Ok(Outcome { config: self.result().register()?, is_registered: true, ..outcome })
+            }
+            false => Ok(Outcome { next_steps: self.result().next_steps(), ..outcome }),
+        }
     }
 
     /// The VM and those of its disks that a conversion may snapshot and change.
@@ -174,6 +199,29 @@ impl<'a> VmImport<'a> {
     /// Makes all checks but those of space and of a manifest. Writes nothing.
     pub fn check(&self) -> Result<Earlier> {
         self.ensure_possible()?;
+        if let Some(test) = &self.test {
+            trial::check(self, test)?;
+        }
+        if let Some(guest) = self.find_guest()? {
+            return Ok(Earlier::InUse(guest));
+        }
+        // A batch repeats the VMs of earlier waves unasked. One that is named gets all refusals.
+        if self.order.is_batch
+            && let Some(sign) = self.find_signs_of_use()?
+        {
+            return Ok(Earlier::InUse(sign));
+        }
+        let is_named = self.check_disks()?;
+        if self.test.is_some() && !is_named {
+            self.ensure_free(&self.layout, false)?;
+        }
+        let has_disks = self.test.as_ref().map_or(Ok(is_named), |test| trial::check(self, test))?;
+        self.ensure_free(self.result(), has_disks)?;
+        Ok(self.find_signs_of_use()?.map_or(Earlier::Unfinished, Earlier::InUse))
+    }
+
+    /// Fails if a disk of an earlier run cannot stay. Returns whether all have their names.
+    fn check_disks(&self) -> Result<bool> {
         let begun = (0..self.vm.disks.len()).map(|index| Transfer::begun(self, index).transpose());
         let begun = begun.flatten().collect::<Result<Vec<_>>>()?;
         let is_whole = begun.len() == self.vm.disks.len();
@@ -182,18 +230,19 @@ impl<'a> VmImport<'a> {
                 return Err(refused(ErrorKind::Exists, why));
             }
         }
-        let is_named = is_whole && !begun.is_empty() && begun.iter().all(|disk| disk.is_named);
-        let has_disks = match &self.test {
-            Some(test) => trial::check(self, test)?,
-            None => is_named,
-        };
-        if has_disks && self.result().is_registered(self.order.storage)? {
-            return Ok(Earlier::Registered);
-        }
-        if self.test.is_some() && !is_named {
-            self.layout.ensure_free()?;
-        }
-        self.result().ensure_free().map(|()| Earlier::Unfinished)
+        Ok(is_whole && !begun.is_empty() && begun.iter().all(|disk| disk.is_named))
+    }
+
+    /// Fails if the VM would replace another, or a configuration. But one beside its own disks may
+    /// have been edited, and serves a batch or a registration as it is.
+    fn ensure_free(&self, layout: &Layout, has_disks: bool) -> Result<()> {
+        layout.ensure_name_is_free(self.order)?;
+        let keeps_edit = has_disks && (self.order.is_batch || self.order.registers);
+        let Some(why) = layout.difference()?.filter(|_| !keeps_edit) else { return Ok(()) };
+        Err(refused(
+            ErrorKind::Exists,
+            format!("{why}: remove it, or give another --name or --vmid"),
+        ))
     }
 
     /// Places the disks, and makes the remaining checks that can precede the first write.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use lunfs_mover::job::Options;
-use lunfs_vm::{Devices, Mapping};
+use lunfs_vm::translate::{Devices, Mapping};
 
 use super::inspect::Adjustments;
 
@@ -30,6 +30,8 @@ pub struct Order<'a> {
     pub qemu: Option<(u32, u32)>,
     /// The bridges of the networks.
     pub map: Vec<Mapping>,
+    /// Each VM is added to its manager on this machine.
+    pub registers: bool,
     /// It is for several VMs.
     pub is_batch: bool,
     /// The virtual hardware. With [`Devices::Converted`], virt-v2v prepares the guests for it.

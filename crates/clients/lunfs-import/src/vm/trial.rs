@@ -11,7 +11,7 @@ use lunfs_mover::plan::digest;
 
 use super::disk::Transfer;
 use super::layout::Layout;
-use super::{VmImport, ids, places};
+use super::{VmImport, places};
 
 fn identity(import: &VmImport<'_>) -> String {
     digest(&format!("{} test", import.state()))
@@ -27,10 +27,10 @@ pub(super) fn check(import: &VmImport<'_>, layout: &Layout) -> Result<bool> {
         };
         let is_own =
             disk.exists()? && disk.xattr(IMPORTED_XATTR)? == Some(identity(import).into_bytes());
-        let why = format!(
-            "{} is no test of the VM as it is now: remove that VM with all its disks first",
-            disk.shown()
-        );
+        let is_test =
+            disk.exists()? && disk.xattr(IMPORTED_VM_XATTR)? == Some(layout.key.clone().into());
+        let cure = if is_test { "remove that test with its disks" } else { "give another --name" };
+        let why = format!("{} is no test of the VM as it is now: {cure}", disk.shown());
         ensure!(is_own, refused(ErrorKind::Exists, why));
     }
     Ok(has_all)
@@ -43,7 +43,6 @@ pub(super) fn clone_all(
     all: &[Transfer<'_>],
 ) -> Result<Vec<Disk>> {
     let (identity, mut clones) = (identity(import), Vec::new());
-    let key = ids::test_key(&ids::peer(import.vm.inventory, &import.vm.found, 0));
     for (transfer, path) in all.iter().zip(&layout.disks) {
         if let Some(earlier) = places::existing(path)? {
             clones.push(earlier);
@@ -53,7 +52,7 @@ pub(super) fn clone_all(
         let new = places::place(&import.order.to, path, 0, Some(&original))?;
         places::clone(&original, snapshot.as_deref(), &identity, &new, |new| {
             new.set_identity(None, true)?;
-            new.set_xattr(IMPORTED_VM_XATTR, Some(key.as_bytes()))?;
+            new.set_xattr(IMPORTED_VM_XATTR, Some(layout.key.as_bytes()))?;
             new.set_xattr(IMPORTED_XATTR, Some(identity.as_bytes()))
         })?;
         clones.push(new);

@@ -36,6 +36,8 @@ pub struct Storage {
     pub is_lunfs: bool,
     /// Its directory.
     pub path: PathBuf,
+    /// It may hold the disks of VMs.
+    pub has_images: bool,
     /// The directory of its images, below that.
     images: String,
 }
@@ -47,7 +49,12 @@ impl Storage {
         // The ID of a linked clone has its base in front.
         let mut parts = name.rsplit('/');
         let (file, owner) = (parts.next()?, parts.next()?.parse::<u32>().ok()?);
-        Some(self.path.join(&self.images).join(owner.to_string()).join(file))
+        Some(self.images().join(owner.to_string()).join(file))
+    }
+
+    /// The directory of its images.
+    pub fn images(&self) -> PathBuf {
+        self.path.join(&self.images)
     }
 }
 
@@ -59,12 +66,18 @@ pub fn storages(text: &str) -> Vec<Storage> {
         if line.starts_with(|first: char| !first.is_whitespace()) {
             let (kind, id) = line.split_once(':').unwrap_or_default();
             is_wanted = matches!(kind, "lunfs" | "dir");
-            let (id, is_lunfs, images) = (id.trim().into(), kind == "lunfs", "images".into());
-            all.extend(is_wanted.then(|| Storage { id, is_lunfs, path: PathBuf::new(), images }));
+            all.extend(is_wanted.then(|| Storage {
+                id: id.trim().into(),
+                is_lunfs: kind == "lunfs",
+                path: PathBuf::new(),
+                has_images: true,
+                images: "images".into(),
+            }));
         } else if let Some(storage) = all.last_mut().filter(|_| is_wanted) {
             let mut dirs = value.split([',', ';', ' ']);
             match (key, dirs.find_map(|dir| dir.strip_prefix("images="))) {
                 ("path", _) => storage.path = value.trim().into(),
+                ("content", _) => storage.has_images = value.contains("images"),
                 ("content-dirs", Some(dir)) => storage.images = dir.trim_matches('/').into(),
                 _ => {}
             }

@@ -1,227 +1,295 @@
-//! Writes a VM as a configuration of Proxmox VE 8 or 9, and reads its files.
+//! Proxmox VE, on this node.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`config`], [`cluster`] | the configuration of a VM; the guests and the storages. No I/O |
+//! | `new` | reserves the ID of a new VM, and completes that |
+//! | [`autostart`] | starts the guests that have lacked a volume at boot |
+//!
+//! The lock of a VM is the `flock` that each of Proxmox's commands takes before it changes or moves
+//! the configuration. Long tasks then write a `lock:` into that, and let the `flock` go.
 
+pub mod autostart;
 pub mod cluster;
-pub mod existing;
+pub mod config;
+mod new;
 
-use anyhow::{Result, ensure};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
+use std::collections::BTreeMap;
+use std::fs::{self, TryLockError};
+use std::path::Path;
 
-use crate::hardware::{Bus, Hardware, Platform, Port, is_word};
-use crate::value::{first_of, plain, shown};
-use crate::{Connection, Firmware, Placement, Sectors, Vm, Written};
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_client::local_files::read;
+use lunfs_client::process::Process;
+use lunfs_client::wait::poll;
 
-const PLATFORM: Platform = Platform {
-    ports: |bus| match bus {
-        Bus::Ide => 4,
-        Bus::Sata => 6,
-        Bus::LsiSas => 0,
-        Bus::Pvscsi | Bus::VirtioScsi => 31,
-        Bus::VirtioBlock => 16,
-    },
-    virtio: [Bus::VirtioScsi, Bus::VirtioBlock],
-    cd_bus: Bus::Ide,
-    serial_max: |_| 20,
-};
+use self::cluster::{GUESTS, STORAGES, Storage};
+use self::config::{Config, Drive, DriveKind};
+pub use self::new::{discard_commands, register_commands};
+use crate::command;
+use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause};
+use crate::vm::{Attachment, File, Role, Vm};
 
-/// The longest description that Proxmox VE accepts.
-const NOTES_MAX: usize = 8192;
-/// The least memory that Proxmox VE accepts, in MiB.
-const MEMORY_MIN: u64 = 16;
+/// The configurations of this node's VMs.
+const CONFIGS: &str = "/etc/pve/qemu-server";
+const LOCKS: &str = "/run/lock/qemu-server";
+/// The PID files of qemu-server.
+const RUNNING: &str = "/var/run/qemu-server";
+/// While a VM has one of these locks, its disks may be incomplete.
+const UNSETTLED: [&str; 4] = ["create", "clone", "rollback", "destroyed"];
+/// Sends a command to the QEMU of a VM. `qm suspend` and `qm resume` would wait for our lock.
+const MONITOR: [&str; 4] =
+    ["perl", "-MPVE::QemuServer::Monitor", "-e", "PVE::QemuServer::Monitor::mon_cmd(@ARGV)"];
 
-/// Returns the contents of `/etc/pve/qemu-server/VMID.conf`.
-pub fn config(vm: &Vm, placement: &Placement) -> Result<Written> {
-    let hardware = PLATFORM.choose(vm, placement)?;
-    for volume in &placement.disks {
-        ensure!(is_volume(volume), "invalid volume ID {}", shown(volume));
-    }
-    let mut out = Written { text: String::new(), lost: hardware.lost.clone() };
-    notes(&mut out, &vm.notes);
-    let name = dns_name(&placement.name);
-    if name != placement.name {
-        out.lost.push(format!("the name {}, which becomes {name}", shown(&placement.name)));
-    }
-    out.line(format!("name: {name}"));
-    chipset(&mut out, &hardware, placement.qemu);
-    machine(&mut out, vm, &hardware);
-    if vm.firmware != Firmware::Bios {
-        out.line("bios: ovmf");
-    }
-    drives(&mut out, vm, &hardware, &placement.disks);
-    sectors(&mut out, vm, &hardware);
-    let nics = vm.nics.iter().zip(&hardware.nics).zip(&placement.connections);
-    for (index, ((nic, model), connection)) in nics.enumerate() {
-        let mac =
-            nic.mac.as_ref().map(|mac| format!("={}", mac.to_uppercase())).unwrap_or_default();
-        let bridge = match connection {
-            Connection::Bridge { name, tag: Some(tag) } => format!(",bridge={name},tag={tag}"),
-            Connection::Bridge { name, tag: None } => format!(",bridge={name}"),
-            Connection::Default => ",bridge=vmbr0".into(),
-            Connection::Down => String::new(),
-        };
-        let is_down = nic.is_disconnected || *connection == Connection::Down;
-        let link = if is_down { ",link_down=1" } else { "" };
-        out.line(format!("net{index}: {model}{mac}{bridge}{link}"));
-    }
-    out.line("serial0: socket");
-    Ok(out)
+/// This node.
+pub struct Proxmox;
+
+/// Whether this machine is a node, even if its cluster file system is down.
+pub fn is_node() -> bool {
+    Path::new(CONFIGS).exists() || Path::new("/usr/sbin/qm").exists()
 }
 
-fn is_volume(id: &str) -> bool {
-    id.split_once(':').is_some_and(|(storage, name)| {
-        storage.len() >= 2
-            && storage.starts_with(|c: char| c.is_ascii_alphabetic())
-            && storage.ends_with(|c: char| c.is_ascii_alphanumeric())
-            && is_word(storage)
-            && name.split('/').all(is_word)
+/// The name of a VM, as in [`Vm::name`].
+pub fn name_of(vmid: u32) -> String {
+    format!("vm/{vmid}")
+}
+
+/// The reverse of [`name_of`].
+pub fn vmid_in(name: &str) -> Option<u32> {
+    name.strip_prefix("vm/")?.parse().ok()
+}
+
+fn id_of(name: &str) -> u32 {
+    vmid_in(name).expect("Proxmox VE is asked only for its own VMs")
+}
+
+/// The configuration of a VM of this node.
+pub fn config_path(vmid: u32) -> String {
+    format!("{CONFIGS}/{vmid}.conf")
+}
+
+/// The rules of its firewall.
+pub fn firewall_path(vmid: u32) -> String {
+    format!("/etc/pve/firewall/{vmid}.fw")
+}
+
+/// The command that starts a VM, for people.
+pub fn start_command(vmid: u32) -> String {
+    format!("qm start {vmid}")
+}
+
+/// The node of each VM and container of the cluster. Other machines have none.
+pub fn guests() -> Result<BTreeMap<u32, String>> {
+    let Some(list) = read(GUESTS)? else { return Ok(BTreeMap::new()) };
+    cluster::guests(list.as_bytes()).context(GUESTS)
+}
+
+/// The configuration of each VM of the cluster.
+pub fn configs() -> Result<BTreeMap<u32, String>> {
+    let mut paths = BTreeMap::new();
+    for (vmid, node) in guests()? {
+        paths.insert(vmid, format!("/etc/pve/nodes/{node}/qemu-server/{vmid}.conf"));
+    }
+    for name in lunfs_client::local_files::names_in(CONFIGS, ".conf")? {
+        paths.extend(name.parse().ok().map(|vmid| (vmid, config_path(vmid))));
+    }
+    let mut all = BTreeMap::new();
+    for (vmid, path) in paths {
+        // A container has none.
+        all.extend(read(path)?.map(|text| (vmid, text)));
+    }
+    Ok(all)
+}
+
+/// The storages that may be on a volume. `None`: this machine has no list of them.
+pub fn storages() -> Result<Option<Vec<Storage>>> {
+    Ok(read(STORAGES)?.as_deref().map(cluster::storages))
+}
+
+/// The version of its QEMU, if this machine is a node.
+pub fn installed_qemu() -> Option<(u32, u32)> {
+    Path::new(GUESTS).exists().then_some(())?;
+    let output = command::run(&["kvm", "--version"]).ok()?;
+    let (_, version) = output.split_once("version ")?;
+    let mut numbers =
+        version.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().ok());
+    numbers.next()?.zip(numbers.next()?)
+}
+
+/// The QEMU of each running VM, with its ID. An error hides only the VM that it concerns.
+pub fn processes() -> impl Iterator<Item = (String, Process)> {
+    let files = fs::read_dir(RUNNING).into_iter().flatten().flatten().map(|entry| entry.path());
+    files.filter_map(|file| {
+        let vmid = file.file_name()?.to_str()?.strip_suffix(".pid")?.into();
+        Some((vmid, Process::of_file(&file, &file.to_string_lossy()).ok()??))
     })
 }
 
-fn dns_name(name: &str) -> String {
-    let label = |text: &str| {
-        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-        let mut label = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
-        label.truncate(63);
-        label.trim_matches('-').to_owned()
+fn file_of(drive: Drive<'_>, storages: &[Storage]) -> File {
+    let storage = storages.iter().find(|storage| drive.storage() == Some(&storage.id));
+    let path = storage.and_then(|storage| storage.file_of(drive.volume));
+    let path = path.map(|path| path.to_string_lossy().into_owned());
+    let attachment = match (storage.is_some_and(|storage| storage.is_lunfs), path) {
+        (true, Some(path)) => Attachment::Export(path),
+        (true, None) => Attachment::Unknown("it is no image of its storage".into()),
+        (false, Some(path)) => Attachment::Direct(path),
+        _ if drive.volume.starts_with('/') => Attachment::Direct(drive.volume.into()),
+        _ => Attachment::Device(drive.volume.into()),
     };
-    let labels: Vec<_> = name.split('.').map(label).filter(|label| !label.is_empty()).collect();
-    first_of([&labels.join("."), "vm"]).into()
-}
-
-/// Notes are percent-encoded comments. A plain `#` could form a `#qmdump#` line of a backup.
-fn notes(out: &mut Written, notes: &str) {
-    let notes = plain(notes);
-    if notes.len() > NOTES_MAX {
-        out.lost.push(format!("the notes after {NOTES_MAX} bytes"));
-    }
-    let encode = |byte: u8| match byte {
-        b' '..=b'~' if !b"%:#".contains(&byte) => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
+    let role = match (drive.kind, drive.key) {
+        (DriveKind::Medium | DriveKind::CloudInit, _) => Role::Medium,
+        (_, "efidisk0") => Role::Variables,
+        (_, "tpmstate0") => Role::Tpm,
+        _ => Role::Disk,
     };
-    for line in notes[..notes.floor_char_boundary(NOTES_MAX)].lines() {
-        out.line(format!("#{}", line.bytes().map(encode).collect::<String>()));
+    let stored_as = drive.volume.split_once(':').filter(|_| drive.storage().is_some());
+    File {
+        key: drive.key.into(),
+        stored_as: stored_as.map(|(storage, name)| (storage.into(), name.into())),
+        is_written: role != Role::Medium,
+        is_excluded: drive.kind == DriveKind::Excluded,
+        ..File::new(role, attachment)
     }
 }
 
-/// Windows minds a change of the machine's version, and gets that of QEMU 5.1 unless the
-/// configuration names one. A node that is older than `creation-qemu` takes its own.
-fn chipset(out: &mut Written, hardware: &Hardware, qemu: Option<(u32, u32)>) {
-    let (short, long) = if hardware.is_q35 { ("q35", "pc-q35") } else { ("pc", "pc-i440fx") };
-    out.line(match (hardware.guest.is_windows, qemu) {
-        (true, Some((major, minor))) => format!("machine: {long}-{major}.{minor}"),
-        (true, None) => format!("machine: {short}\nmeta: creation-qemu=10.0.0"),
-        (false, _) => format!("machine: {short}"),
-    });
+/// The drives in a configuration.
+pub fn files(config: &str) -> Result<Vec<File>> {
+    let storages = storages()?.unwrap_or_default();
+    Ok(Config(config).drives().map(|drive| file_of(drive, &storages)).collect())
 }
 
-fn machine(out: &mut Written, vm: &Vm, hardware: &Hardware) {
-    let Hardware { guest, sockets, cores, .. } = hardware;
-    out.line(format!("ostype: {}", guest.ostype));
-    out.line(if guest.needs_x86_64_v3 { "cpu: x86-64-v3" } else { "cpu: x86-64-v2-AES" });
-    out.line(format!("sockets: {sockets}\ncores: {cores}"));
-    out.line(format!("memory: {}", vm.memory.div_ceil(1 << 20).max(MEMORY_MIN)));
-    out.line(format!("localtime: {}", u8::from(vm.has_local_time)));
-    let uuid = vm.guest_uuid.iter().map(|uuid| format!("uuid={uuid}"));
-    let encoded = |serial| format!("serial={},base64=1", BASE64_STANDARD.encode(serial));
-    let smbios = Vec::from_iter(uuid.chain(vm.serial.iter().map(encoded))).join(",");
-    if !smbios.is_empty() {
-        out.line(format!("smbios1: {smbios}"));
+/// The configuration of a VM of this node, whatever lock it has.
+pub fn read_config(vmid: u32) -> Result<String> {
+    ensure!(is_node(), "this machine is no node of Proxmox VE");
+    if let Some(text) = read(config_path(vmid))? {
+        return Ok(text);
     }
-    if let Some(id) = &vm.generation_id {
-        out.line(format!("vmgenid: {id}"));
+    match guests()?.remove(&vmid) {
+        Some(node) => bail!("the guest {vmid} is on the node {node}, or is a container"),
+        None => bail!("Proxmox VE has no VM {vmid}"),
     }
 }
 
-/// The options of `qm set` that complete a VM. Only Proxmox VE has the template of an EFI disk that
-/// fits its firmware.
-pub fn state_options(vm: &Vm, storage: &str) -> Vec<String> {
-    let keys = u8::from(vm.firmware == Firmware::SecureBoot);
-    let efi = format!("--efidisk0 {storage}:1,efitype=4m,pre-enrolled-keys={keys}");
-    let tpm = format!("--tpmstate0 {storage}:1,version=v2.0");
-    let efi = (vm.firmware != Firmware::Bios).then_some(efi);
-    efi.into_iter().chain(vm.has_new_tpm.then_some(tpm)).collect()
+fn status_of(vmid: u32) -> Result<String> {
+    let status = command::run(&["qm", "status", &vmid.to_string()])?;
+    Ok(status.trim().trim_start_matches("status: ").into())
 }
 
-/// Proxmox VE has no option for them.
-fn sectors(out: &mut Written, vm: &Vm, hardware: &Hardware) {
-    let mut arguments = Vec::new();
-    for (disk, port) in vm.disks.iter().zip(&hardware.disks) {
-        let (Sectors { logical, physical }, id) = (disk.sectors, key(*port));
-        if disk.sectors != Sectors::default() {
-            arguments.push(format!("-set device.{id}.logical_block_size={logical}"));
-            arguments.push(format!("-set device.{id}.physical_block_size={physical}"));
+/// `thawed`, `frozen`, or the error of the guest's agent.
+fn freeze_status(vmid: u32) -> Result<String> {
+    let status = command::run(&["qm", "guest", "cmd", &vmid.to_string(), "fsfreeze-status"])?;
+    Ok(Vec::from_iter(status.split_whitespace()).join(" "))
+}
+
+impl Hypervisor for Proxmox {
+    fn list(&self, only_running: bool) -> Result<Vec<String>> {
+        // `qm` would list nothing without it.
+        fs::metadata(CONFIGS).with_context(|| format!("cannot access {CONFIGS}"))?;
+        let name_in = |row: &str| {
+            let mut columns = row.split_whitespace();
+            let vmid = columns.next()?.parse().ok()?;
+            let has_process = columns.last() != Some("0");
+            (has_process || !only_running).then(|| name_of(vmid))
+        };
+        Ok(command::run(&["qm", "list"])?.lines().filter_map(name_in).collect())
+    }
+
+    fn describe(&self, name: &str) -> Result<Vm> {
+        let vmid = id_of(name);
+        let definition = read_config(vmid)?;
+        let config = Config(&definition);
+        if let Some(lock) = config.value("lock").filter(|lock| UNSETTLED.contains(lock)) {
+            bail!("it has the lock `{lock}`, so its disks may be incomplete");
+        }
+        Ok(Vm {
+            name: name.into(),
+            vmid: Some(vmid),
+            uuid: config.uuid(),
+            firewall: read(firewall_path(vmid))?,
+            has_agent: config.may_freeze(),
+            files: files(&definition)?,
+            pending: Vec::new(),
+            definition,
+        })
+    }
+
+    fn uuid_of(&self, name: &str) -> Result<Option<String>> {
+        Ok(Config(&read_config(id_of(name))?).uuid())
+    }
+
+    fn lock(&self, vm: &Vm) -> Result<fs::File> {
+        let path = format!("{LOCKS}/lock-{}.conf", id_of(&vm.name));
+        let open = |()| fs::File::options().append(true).create(true).open(&path);
+        let file = fs::create_dir_all(LOCKS).and_then(open);
+        let file = file.with_context(|| format!("cannot open {path}"))?;
+        let attempt = || match file.try_lock() {
+            Err(TryLockError::WouldBlock) => None,
+            result => Some(result),
+        };
+        poll(LOCK_TIMEOUT, attempt).context("a command of Proxmox VE holds its lock")??;
+        Ok(file)
+    }
+
+    fn is_running(&self, name: &str) -> Result<bool> {
+        Ok(status_of(id_of(name))? == "running")
+    }
+
+    fn ensure_undisturbed(&self, vm: &Vm, pause: Pause) -> Result<()> {
+        match (Config(&vm.definition).value("lock"), pause) {
+            (None, Pause::Suspend) => Ok(()),
+            (Some(lock), _) => bail!("the VM has the lock `{lock}`"),
+            (None, Pause::Freeze) => match &*freeze_status(id_of(&vm.name))? {
+                "thawed" => Ok(()),
+                state => bail!("another program may thaw its file systems, which are {state}"),
+            },
         }
     }
-    if !arguments.is_empty() {
-        out.line(format!("args: {}", arguments.join(" ")));
-    }
-}
 
-fn key(port: Port) -> String {
-    let bus = match port.bus {
-        Bus::Ide => "ide",
-        Bus::Sata => "sata",
-        Bus::VirtioBlock => "virtio",
-        Bus::LsiSas | Bus::Pvscsi | Bus::VirtioScsi => "scsi",
-    };
-    format!("{bus}{}", port.index)
-}
-
-fn drives(out: &mut Written, vm: &Vm, hardware: &Hardware, volumes: &[String]) {
-    let order: Vec<_> =
-        hardware.boot_order.iter().map(|index| key(hardware.disks[*index])).collect();
-    if !order.is_empty() {
-        out.line(format!("boot: order={}", order.join(";")));
-    }
-    let has_pvscsi = hardware.disks.iter().any(|port| port.bus == Bus::Pvscsi);
-    out.line(if has_pvscsi { "scsihw: pvscsi" } else { "scsihw: virtio-scsi-single" });
-    for (index, (port, volume)) in hardware.disks.iter().zip(volumes).enumerate() {
-        // The backup of one VM would miss the writes of the others.
-        let shared = if vm.disks[index].is_shared { ",backup=0,shared=1" } else { "" };
-        let serial = hardware.serials[index]
-            .as_ref()
-            .map(|serial| format!(",serial={serial}"))
-            .unwrap_or_default();
-        out.line(format!("{}: {volume},discard=on{serial}{shared}", key(*port)));
-    }
-    for port in &hardware.cd_drives {
-        out.line(format!("{}: none,media=cdrom", key(*port)));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::hardware::example;
-
-    #[test]
-    fn names_and_notes_stay_text() {
-        let (vm, placement) = example(1, "ds:100");
-        let vm = Vm { notes: "[a]\rargs: 1%\nqmdump#".into(), ..vm };
-        let text = config(&vm, &Placement { name: "-a, b..c".into(), ..placement }).unwrap().text;
-        assert!(text.starts_with("#[a]\n#args%3A 1%25\n#qmdump%23\nname: a-b.c\n"), "{text}");
-        let (_, with_option) = example(1, "ds:100,ro=1");
-        assert!(config(&vm, &with_option).is_err());
+    fn commands(&self, name: &str, pause: Pause) -> Commands {
+        let vmid = id_of(name).to_string();
+        let (program, begin, end) = match pause {
+            Pause::Freeze => (&["qm", "guest", "cmd"][..], "fsfreeze-freeze", "fsfreeze-thaw"),
+            Pause::Suspend => (&MONITOR[..], "stop", "cont"),
+        };
+        let command =
+            |verb| program.iter().chain(&[&*vmid, verb]).map(ToString::to_string).collect();
+        Commands { begin: command(begin), end: command(end) }
     }
 
-    /// Proxmox VE ran it as a machine of 2020, which QEMU is about to drop.
-    #[test]
-    fn windows_gets_a_version_of_its_machine() {
-        let (vm, placement) = example(1, "ds:1");
-        let vm = Vm { guest_os: "windows11-64".into(), ..vm };
-        let text = |qemu| config(&vm, &Placement { qemu, ..placement.clone() }).unwrap().text;
-        assert!(text(Some((10, 1))).contains("machine: pc-q35-10.1\n"));
-        assert!(text(None).contains("meta: creation-qemu="));
-    }
-
-    #[test]
-    fn the_boot_disk_stays_on_sata_among_many_disks() {
-        let (vm, placement) = example(21, "ds:1");
-        let text = config(&Vm { boot_disk: 9, ..vm }, &placement).unwrap().text;
-        for part in ["order=sata5;sata0", "sata5: ds:1/9.", "scsi0: ds:1/5.", "scsi14: ds:1/20."] {
-            assert!(text.contains(part), "{part}: {text}");
+    fn is_held(&self, name: &str, pause: Pause) -> Result<bool> {
+        let vmid = id_of(name);
+        if self.claim_on(name)? == Claim::Free {
+            return Ok(false);
         }
-        let (vm, placement) = example(54, "ds:1");
-        assert!(config(&vm, &placement).is_err());
+        match (&*status_of(vmid)?, pause) {
+            ("stopped", _) => Ok(false),
+            // `qm status` also says `running` if QEMU does not answer.
+            (_, Pause::Suspend) => {
+                let query = format!("print {}->{{status}}", MONITOR[3]);
+                let vmid = vmid.to_string();
+                let words = [&MONITOR[..3], &[&query, &vmid, "query-status"]].concat();
+                Ok(command::run(&words)?.trim() != "running")
+            }
+            (_, Pause::Freeze) => Ok(freeze_status(vmid)? != "thawed"),
+        }
+    }
+
+    fn claim_on(&self, name: &str) -> Result<Claim> {
+        new::claim_on(id_of(name))
+    }
+
+    fn reserve(&self, new: &NewVm) -> Result<()> {
+        new::reserve(id_of(&new.name), new)
+    }
+
+    fn define(&self, new: &NewVm) -> Result<()> {
+        new::define(id_of(&new.name), new)
+    }
+
+    fn backup_advice(&self, vm: &Vm, drive: &File) -> String {
+        let other = if drive.role == Role::Disk { "; backup=0 leaves it out" } else { "" };
+        let command =
+            format!("qm disk move {} {} STORAGE --format raw", id_of(&vm.name), drive.key);
+        format!("`{command}` makes it a lunfs disk{other}")
     }
 }

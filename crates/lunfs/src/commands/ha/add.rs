@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_ha::admin::add::{AddRequest, add};
-use lunfs_ha::admin::workloads;
+use lunfs_ha::admin::add::{AddRequest, add, volume_of_domain};
+use lunfs_ha::admin::{scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
 use lunfs_rules::ha::view::Availability;
@@ -51,14 +51,41 @@ pub struct Options {
     /// Allow devices that the volume's fence does not cover, such as another LUN
     #[arg(long)]
     unfenced_devices: bool,
+    /// Allow a TPM or UEFI variables outside the volumes, although the domain then fails over with
+    /// new ones
+    #[arg(long)]
+    local_state: bool,
     /// Replace the stored definition of a domain by that of this machine's libvirt
     #[arg(long, conflicts_with = "command")]
     redefine: bool,
 }
 
+/// The volume that has the workload. A new one joins the other workloads if one volume has them
+/// all, since a rule relates only those of one volume. Otherwise a domain goes to its first disk.
+fn site_for<'s>(sites: &'s [Site], options: &Options) -> Result<&'s Site> {
+    let name = &options.named.name;
+    if let Some(site) = scope::with_workload(sites, name)? {
+        return Ok(site);
+    }
+    let mut used = Vec::new();
+    for site in sites {
+        let view = view::read_with(site, |_| false)?;
+        used.extend((!view.table.workloads.is_empty() && !view.is_copy()).then_some(site));
+    }
+    if let [only] = used[..] {
+        return Ok(only);
+    }
+    let point = if options.command.is_empty() { volume_of_domain(name)? } else { None };
+    sites.iter().find(|site| Some(&site.point) == point.as_ref()).with_context(|| {
+        let points = scope::points_of(&Vec::from_iter(sites));
+        format!("several volumes are mounted: name {points} with --volume")
+    })
+}
+
 /// Adds a workload, or changes it.
-pub fn run(site: &Site, options: &Options) -> Result<()> {
+pub fn run(sites: &[Site], options: &Options) -> Result<()> {
     let Named { name, json } = &options.named;
+    let site = site_for(sites, options)?;
     let request = AddRequest {
         name,
         command: &options.command,
@@ -70,6 +97,7 @@ pub fn run(site: &Site, options: &Options) -> Result<()> {
         is_stopped: options.stopped,
         needs: &options.needs,
         allows_unfenced: options.unfenced_devices,
+        allows_local_state: options.local_state,
         redefines: options.redefine,
     };
     add(site, &request)?;

@@ -6,6 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_ha::admin::moves::{self, Execution, Row};
+use lunfs_ha::mount_points;
 use lunfs_ha::site::Site;
 use lunfs_terminal::out::{self, outln};
 
@@ -14,7 +15,7 @@ use crate::commands::guard::{self, Volume};
 /// Arguments of `balance`.
 #[derive(Args)]
 pub struct Balance {
-    /// On each volume of this machine, as lunfs-balance.timer does
+    /// On each volume of this machine, and succeed if there is none, as lunfs-balance.timer does
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -55,28 +56,31 @@ record! {
 }
 
 /// Empties a machine, or lets it take workloads again.
-pub fn evacuate(site: &Site, options: &Evacuate) -> Result<ExitCode> {
+pub fn evacuate(sites: &[Site], options: &Evacuate) -> Result<ExitCode> {
     let Evacuate { host, restart, undo, common } = options;
     let execution = Execution { is_dry_run: common.dry_run, report: &|row| print(row, common) };
+    let mut others = mount_points::writable()?;
+    others.retain(|point| sites.iter().all(|site| site.point != *point));
+    let others = Vec::from_iter(others.into_iter().map(Site::for_records));
     let rows = match undo {
-        true => moves::end_evacuation(site, host).map(|()| Vec::new())?,
-        false => moves::evacuate(site, host, *restart, &execution)?,
+        true => moves::end_evacuation(sites, host).map(|()| Vec::new())?,
+        false => moves::evacuate(sites, &others, host, *restart, &execution)?,
     };
     let code = conclude(rows, common);
     match (common.json || common.dry_run, undo) {
         (true, _) => {}
         (false, true) => outln!("host {host} takes workloads again"),
         (false, false) => {
-            let undo = format!("lunfs ha evacuate --undo {host} --volume {}", site.point.display());
-            outln!("host {host} takes no workloads until `{undo}`");
+            let which = if others.is_empty() { "" } else { " of that volume" };
+            outln!("host {host} takes no workloads{which} until `lunfs ha evacuate --undo {host}`");
         }
     }
     Ok(code)
 }
 
 /// Removes a machine that is gone for good.
-pub fn forget(site: &Site, host: &str) -> Result<()> {
-    moves::forget(site, host)?;
+pub fn forget(sites: &[Site], host: &str) -> Result<()> {
+    moves::forget(sites, host)?;
     outln!("host {host} is forgotten until an agent runs there");
     Ok(())
 }
@@ -85,7 +89,7 @@ pub fn forget(site: &Site, host: &str) -> Result<()> {
 pub fn balance(volume: &Volume, Balance { all, common }: &Balance) -> Result<ExitCode> {
     let sites = match all {
         true => volume.points()?.into_iter().map(|point| Site::new(point, guard::launch)).collect(),
-        false => vec![volume.site()?],
+        false => volume.sites()?,
     };
     let execution = Execution { is_dry_run: common.dry_run, report: &|row| print(row, common) };
     let mut rows = Vec::new();

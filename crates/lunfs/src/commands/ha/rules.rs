@@ -1,10 +1,10 @@
 //! `lunfs ha rule`: keeps workloads apart, together, or on named machines.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
 use lunfs_client::records;
-use lunfs_ha::admin::rules;
+use lunfs_ha::admin::{rules, scope};
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
 use lunfs_rules::ha::rules::{Demand, Rule};
@@ -88,13 +88,24 @@ record! {
 }
 
 /// Runs the subcommand.
-pub fn run(site: &Site, action: &Action) -> Result<()> {
+pub fn run(sites: &[Site], action: &Action) -> Result<()> {
     let is_json = match action {
-        Action::Add(add) => rules::add(site, &add.name, add.rule()).map(|()| add.json)?,
-        Action::Remove { name, json } => rules::remove(site, name).map(|()| *json)?,
+        Action::Add(add) => {
+            rules::add(of_workloads(sites, &add.workloads)?, &add.name, add.rule())?;
+            add.json
+        }
+        Action::Remove { name, json } => {
+            let has_rule = |site: &Site| Ok(site.catalog()?.rules.contains_key(name));
+            let site = scope::find(sites, &format!("a rule {name}"), has_rule)?;
+            rules::remove(site.unwrap_or(&sites[0]), name).map(|()| *json)?
+        }
         Action::List { json } => *json,
     };
-    let rules = rows(&view::read(site)?);
+    let mut rules = Vec::new();
+    for site in sites {
+        rules.extend(rows(&view::read(site)?));
+    }
+    rules.sort_by(|one, other| one.name.cmp(&other.name));
     if is_json {
         out::json(Output { rules });
         return Ok(());
@@ -107,6 +118,23 @@ pub fn run(site: &Site, action: &Action) -> Result<()> {
         outln!("{name:24} {state:6} {mode:7} {}", demand.trim_end());
     }
     Ok(())
+}
+
+/// The volume that has the records of all these workloads.
+fn of_workloads<'s>(sites: &'s [Site], names: &[String]) -> Result<&'s Site> {
+    let first = scope::of_workload(sites, &names[0])?;
+    for name in &names[1..] {
+        let other = scope::of_workload(sites, name)?;
+        ensure!(
+            other.point == first.point,
+            "a rule relates the workloads of one volume, but {} has {}, and {} has {name}; \
+             `lunfs ha move-records` unites them",
+            first.point.display(),
+            names[0],
+            other.point.display()
+        );
+    }
+    Ok(first)
 }
 
 impl Add {

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lunfs_api::ha::{Machine, Summary, Workload};
+use lunfs_ha::admin::scope;
 use lunfs_ha::site::Site;
-use lunfs_ha::view;
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
 
 /// Prints the state. The exit code is that of `lunfs status`.
-pub fn run(site: &Site, is_json: bool) -> Result<ExitCode> {
-    let summary = view::summary(&view::read(site)?);
+pub fn run(sites: &[Site], is_json: bool) -> Result<ExitCode> {
+    let summary = scope::summary(sites)?;
     let code = summary.problems.first().map_or(0, |worst| 1 + u8::from(worst.is_critical));
     match is_json {
         true => out::json(summary),

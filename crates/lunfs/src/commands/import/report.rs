@@ -10,7 +10,7 @@ use lunfs_sys::text::encode;
 use lunfs_terminal::out::{errln, or_dash, outln};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time::ms;
-use lunfs_vm::Connection;
+use lunfs_vm::translate::Connection;
 
 record! {
     /// The output of `--json` without `--to`.
@@ -102,6 +102,8 @@ record! {
         pub vmid: Option<u32>,
         /// Its network cards, in order.
         pub cards: Vec<Card>,
+        /// Its manager on this machine has it.
+        pub registered: bool,
         /// The commands of a shell that make it known to its manager.
         #[each("a command")]
         pub next: Vec<String>,
@@ -195,7 +197,7 @@ impl Listed {
 }
 
 impl Card {
-    fn of(nic: &lunfs_vm::Nic, connection: &Connection) -> Card {
+    fn of(nic: &lunfs_vmware::Nic, connection: &Connection) -> Card {
         let (bridge, tag) = match connection {
             Connection::Bridge { name, tag } => (Some(name.clone()), tag.map(u32::from)),
             Connection::Default => (Some("default".into()), None),
@@ -231,6 +233,7 @@ impl Imported {
                 .zip(&layout.connections)
                 .map(|(nic, at)| Card::of(nic, at))
                 .collect(),
+            registered: false,
             next: Vec::new(),
             lost: import.lost(),
             transferred: 0,
@@ -243,11 +246,14 @@ impl Imported {
         let began = Instant::now();
         let outcome = import.run()?;
         outcome.warnings.iter().for_each(|warning| errln!("{warning}"));
+        let planned = Imported::planned(import);
         Ok(Imported {
+            config: outcome.config.or(planned.config.clone()),
+            registered: outcome.is_registered,
             next: outcome.next_steps,
             transferred: outcome.bytes,
             duration_ms: ms(began.elapsed()),
-            ..Imported::planned(import)
+            ..planned
         })
     }
 

@@ -130,9 +130,11 @@ impl<'a> Batch<'a> {
         if *first != row.file {
             bail!("{first} has the same name: import this one alone, with --name or --vmid");
         }
-        row.needed = import.space(&mut self.estimate)?;
+        // A VM that is in use needs no space, wherever its disks are by now.
+        let is_in_use = import.check().is_ok_and(|earlier| earlier != Earlier::Unfinished);
+        row.needed = if is_in_use { 0 } else { import.space(&mut self.estimate)? };
         let (result, is_complete) = match self.is_dry {
-            true => (Imported::planned(&import), import.check()? == Earlier::Registered),
+            true => (Imported::planned(&import), import.check()? != Earlier::Unfinished),
             false => Imported::by_running(&import).map(|result| {
                 let is_complete = result.config.is_some();
                 (result, is_complete)

@@ -10,6 +10,7 @@ use lunfs_rules::rejoin::STABLE;
 use lunfs_sys::now_ms;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::encode;
+use lunfs_vm::still;
 
 use super::family::Kind::{Counter, Gauge};
 use super::family::{Family, Sample};
@@ -29,14 +30,15 @@ pub fn families(targets: &[Target], statuses: &[Result<Status, Failure>]) -> Vec
         gauge("lunfs_mount_state", "1 for the state that the mount is in.", states.collect()),
     ];
     // The diagnosis reports a list that cannot be read.
-    let findings = watchlist::findings().unwrap_or_default();
+    let mut findings = watchlist::findings().unwrap_or_default();
+    findings.extend(still::stuck_guests().unwrap_or_default());
     let of_code = |code: &&str| {
         let count = findings.iter().filter(|finding| finding.code.as_str() == *code).count();
         (count > 0).then(|| Sample::count(count as u64).with("code", code))
     };
     families.push(gauge(
         "lunfs_backup_findings",
-        "Problems of archived disks, pins and repositories.",
+        "Problems of archived disks, pins, repositories and held guests.",
         Code::NAMES.iter().filter_map(of_code).collect(),
     ));
     families.extend(of_pools());

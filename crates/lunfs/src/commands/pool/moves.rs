@@ -11,9 +11,8 @@ use lunfs_client::location::shown;
 use lunfs_drain::plan::{MoveRow, Orders};
 use lunfs_drain::queue::Limits;
 use lunfs_drain::remains::Obstacle;
-use lunfs_drain::run::{self, Mode, Run};
+use lunfs_drain::run::{Mode, Run};
 use lunfs_drain::worker::{RETRY_MS, Worker};
-use lunfs_ha::pools::TENANTS;
 use lunfs_mover::job::Options;
 use lunfs_paths::resolve;
 use lunfs_pool::Pool;
@@ -41,6 +40,10 @@ pub struct Drain {
     /// an image that may need a disk cannot be read
     #[arg(long)]
     force: bool,
+    /// Move the files that this domain names without an export, although it will not find them;
+    /// may be repeated
+    #[arg(long, value_name = "NAME")]
+    force_domain: Vec<String>,
     #[command(flatten)]
     how: How,
 }
@@ -102,7 +105,8 @@ impl How {
             How { no_wait: true, .. } => Mode::NoWait,
             _ => Mode::Wait(self.timeout),
         };
-        let worker = Worker { options, tenants: &TENANTS, since_ms: now_ms(), report };
+        let worker =
+            Worker { options, tenants: lunfs_ha::pools::obstacles, since_ms: now_ms(), report };
         Run::new(pool, worker, mode)
     }
 
@@ -155,7 +159,7 @@ fn print_moved(row: &MoveRow, json: bool) {
 }
 
 /// Moves all files off members.
-pub fn drain(Drain { dirs, include, force, how }: &Drain) -> Result<ExitCode> {
+pub fn drain(Drain { dirs, include, force, force_domain, how }: &Drain) -> Result<ExitCode> {
     let points = super::points(dirs)?;
     let listed = Vec::from_iter(points.iter().map(shown)).join(" ");
     let has_all = |pool: &Pool| {
@@ -172,7 +176,9 @@ pub fn drain(Drain { dirs, include, force, how }: &Drain) -> Result<ExitCode> {
             how.conclude(&run.undo_drain(&points)?, &format!("no longer draining: {listed}"))
         );
     }
-    let output = run.drain(&points, &Orders { limits: how.limits(*force), included })?;
+    let forced_domains = force_domain.iter().cloned().collect();
+    let orders = Orders { limits: how.limits(*force), included, forced_domains };
+    let output = run.drain(&points, &orders)?;
     Ok(how.conclude(&output, &format!("no file is left; next: lunfs pool remove {listed}")))
 }
 
@@ -200,9 +206,9 @@ pub fn work(Work { json }: &Work) -> Result<ExitCode> {
     let options = &transfer::options_of_moves(Rate::default(), "the next pass resumes")?;
     let since_ms = now_ms().saturating_sub(RETRY_MS);
     let report = &|row: &MoveRow| print_moved(row, *json);
-    let worker = Worker { options, tenants: &TENANTS, since_ms, report };
+    let worker = Worker { options, tenants: lunfs_ha::pools::obstacles, since_ms, report };
     let mut output = Output::default();
-    let is_complete = run::work(&worker, &mut output)?;
+    let is_complete = lunfs_drain::periodic::work(&worker, &mut output)?;
     // The timer would log them every minute.
     output.still_read.retain(|_| *json);
     print(&output, *json, "");

@@ -21,6 +21,7 @@ use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, file_exports, now_ms};
+use lunfs_vm::still;
 
 use crate::commands::daemon;
 use crate::commands::export::configured;
@@ -92,7 +93,8 @@ fn mounts_of(path: &Path) -> Result<Vec<Mount>> {
 fn local(mounts: &[Mount]) -> Local {
     let mut unreadable = Vec::new();
     let expected = checked(&mut unreadable, "the backups", Store::Machine.read()).expected;
-    let findings = checked(&mut unreadable, "the repositories", watchlist::findings());
+    let mut findings = checked(&mut unreadable, "the repositories", watchlist::findings());
+    findings.extend(checked(&mut unreadable, "the held guests", still::stuck_guests()));
     checked(&mut unreadable, "the pools", lunfs_pool::check_memory());
     Local {
         expected,

@@ -4,8 +4,9 @@
 
 use super::cause::{Cause, Kind};
 use super::placement::{self, Placement};
-use super::records::{AGENT_VERSION, Wanted, Workload};
+use super::records::{KNOWS_ANY_NAME, KNOWS_CATALOG, Wanted, Workload};
 use super::view::{Availability, Member, View};
+use crate::{is_plain_name, quoted};
 
 /// The state of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +62,7 @@ pub struct Problem {
 }
 
 /// The codes of all problems.
-pub const CODES: [&str; 16] = [
+pub const CODES: [&str; 17] = [
     "ha_failed",
     "ha_unplaced",
     "ha_stalled",
@@ -73,6 +74,7 @@ pub const CODES: [&str; 16] = [
     "ha_no_reserve",
     "ha_rule_broken",
     "ha_unfenced",
+    "ha_local_state",
     "ha_rejected",
     "ha_copy",
     "ha_moving",
@@ -156,7 +158,7 @@ pub fn problems(view: &View, standings: &[Standing]) -> Vec<Problem> {
     let mut all: Vec<_> = standings.iter().filter_map(of_workload).collect();
     all.extend(view.members().iter().flat_map(|member| of_member(view, member)));
     all.extend(of_reserve(view).chain(of_rules(view)).chain(of_devices(view)));
-    all.extend(of_new_home(view));
+    all.extend(of_local_state(view).chain(of_new_home(view)));
     all.sort_by_key(|problem| !problem.is_critical);
     all
 }
@@ -186,6 +188,7 @@ fn of_workload(Standing { name, state, host, cause }: &Standing) -> Option<Probl
 }
 
 fn advice(kind: Kind, name: &str) -> String {
+    let name = quoted(name);
     match kind {
         Kind::NoAgent => "bring a machine back, start lunfs-ha, or undo an evacuation".into(),
         Kind::NoMemory => "free memory, stop workloads, or bring a machine back".into(),
@@ -234,11 +237,17 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
     }
     for (name, why) in &report.rejected {
         let what = format!("the stored definition of {name} may not work on host {host}: {why}");
+        let name = quoted(name);
         let advice = format!("remove the cause, or run `lunfs ha add --redefine {name}` there");
         all.push(warning("ha_rejected", what, advice));
     }
-    if report.version < AGENT_VERSION && !view.catalog.rules.is_empty() {
+    if report.version < KNOWS_CATALOG && !view.catalog.rules.is_empty() {
         let what = format!("the HA agent of host {host} is too old to obey rules");
+        all.push(warning("ha_old_agent", what, "upgrade lunfs there"));
+    }
+    let unknown = view.table.workloads.keys().find(|name| !is_plain_name(name));
+    if let Some(name) = unknown.filter(|_| report.version < KNOWS_ANY_NAME) {
+        let what = format!("lunfs on host {host} is too old to guard {name} in a start by hand");
         all.push(warning("ha_old_agent", what, "upgrade lunfs there"));
     }
     if report.has_namesake {
@@ -280,11 +289,24 @@ fn of_rules(view: &View) -> impl Iterator<Item = Problem> {
     })
 }
 
+fn of_local_state(view: &View) -> impl Iterator<Item = Problem> {
+    view.table.workloads.keys().filter_map(|name| {
+        let state = view.catalog.needs.get(name)?.state_at_risk()?;
+        let what = format!("{name} has a TPM or UEFI variables that no other machine has: {state}");
+        let advice = format!(
+            "move that to a volume as docs/ha.md says, or run `lunfs ha add {} --local-state`",
+            quoted(name)
+        );
+        Some(warning("ha_local_state", what, advice))
+    })
+}
+
 fn of_devices(view: &View) -> impl Iterator<Item = Problem> {
     let known =
         view.catalog.needs.iter().filter(|(name, _)| view.table.workloads.contains_key(*name));
     known.filter(|(_, needs)| needs.allows_unfenced != Some(true)).filter_map(|(name, needs)| {
         let what = format!("{name} has a device that nothing fences: {}", needs.unfenced.first()?);
+        let name = quoted(name);
         let advice = format!("remove it, or run `lunfs ha add {name} --unfenced-devices`");
         Some(warning("ha_unfenced", what, advice))
     })

@@ -13,8 +13,12 @@ use super::cause::Cause;
 use super::rehoming::NewHome;
 use super::rules::Rules;
 
-/// The version of today's agents, which know the catalog.
-pub const AGENT_VERSION: u32 = 1;
+/// The first version of agents that know the catalog.
+pub const KNOWS_CATALOG: u32 = 1;
+/// The first version of agents whose hook guards a domain of any name.
+pub const KNOWS_ANY_NAME: u32 = 2;
+/// The version of today's agents.
+pub const AGENT_VERSION: u32 = KNOWS_ANY_NAME;
 
 /// All workloads of a volume. It changes only on commands, failures and moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +115,31 @@ pub struct Needs {
     /// Whether it may have unfenced devices; `None` if 0.4.0 has added it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allows_unfenced: Option<bool>,
+    /// The file of its UEFI variables, if each machine has its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_variables: Option<String>,
+    /// The file or the device of its TPM, if each machine has its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_tpm: Option<String>,
+    /// Whether it may start without that state; `None` if 0.6.0 or older has added it, or has
+    /// rewritten the catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allows_local_state: Option<bool>,
+}
+
+impl Needs {
+    /// The state that a failover would lose, unless an administrator has accepted that.
+    pub fn state_at_risk(&self) -> Option<&String> {
+        let state = self.local_tpm.as_ref().or(self.local_variables.as_ref());
+        state.filter(|_| self.allows_local_state != Some(true))
+    }
+
+    /// The state without which no machine starts it. A workload of an older version keeps failing
+    /// over with new UEFI variables, with which most guests boot.
+    pub fn required_state(&self) -> impl Iterator<Item = &String> {
+        let tpm = self.local_tpm.iter().filter(|_| self.allows_local_state != Some(true));
+        tpm.chain(self.local_variables.iter().filter(|_| self.allows_local_state == Some(false)))
+    }
 }
 
 /// What the agent of a machine publishes.
@@ -149,6 +178,9 @@ pub struct Report {
     pub rejected: BTreeMap<String, String>,
     /// Its running domains that are no workloads of this volume.
     pub others: BTreeSet<String>,
+    /// Those of them that are workloads of another volume.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub of_other_volumes: BTreeSet<String>,
     /// Another machine has the name of its host, so this one has its slot added.
     pub has_namesake: bool,
     /// Mounts that have ended, and the least age of their last heartbeat in milliseconds. Only the

@@ -19,12 +19,12 @@ use super::wait_until;
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Waits until `machine` sees all workloads run, and each on a host that `is_wanted`.
-fn wait_for_all(machine: &Machine, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
+pub fn wait_for_all(machine: &Machine, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
     wait_for_all_of(machine, machine::DIR, is_wanted)
 }
 
 /// The same for the workloads of the volume at `dir`.
-fn wait_for_all_of(
+pub fn wait_for_all_of(
     machine: &Machine,
     dir: &str,
     is_wanted: impl Fn(&str) -> bool,

@@ -3,6 +3,7 @@
 //! directory, and once from a LUN with VMFS-6. It migrates to a machine with another name for that.
 
 pub mod conversion;
+pub mod kinds;
 pub mod wave;
 
 use std::fs;

@@ -108,6 +108,41 @@ fn a_missing_reserve_a_broken_rule_and_an_unfenced_device_are_problems() {
 }
 
 #[test]
+fn state_on_one_machine_is_a_problem_and_a_tpm_is_required_unless_its_loss_is_accepted() {
+    for (allows_local_state, problems, required) in [
+        (None, "ha_local_state", "tpm"),
+        (Some(false), "ha_local_state", "tpm vars"),
+        (Some(true), "", ""),
+    ] {
+        let needs = Needs {
+            local_variables: Some("vars".into()),
+            local_tpm: Some("tpm".into()),
+            allows_local_state,
+            ..Needs::default()
+        };
+        assert_eq!(Vec::from_iter(needs.required_state().cloned()).join(" "), required);
+        let mut view = x_on_a();
+        view.catalog.needs.insert("x".into(), needs);
+        assert_eq!(codes(&mut view), problems);
+    }
+}
+
+#[test]
+fn an_agent_that_does_not_know_the_name_of_a_workload_is_a_problem() {
+    fn add_stopped<'v>(view: &'v mut View, name: &str) -> &'v mut View {
+        let workload = Workload { wanted: Wanted::Stopped, ..Workload::default() };
+        view.table.workloads.insert(name.into(), workload);
+        view
+    }
+    let rows: &[Row<'_, View>] = &[
+        (|view| _ = add_stopped(view, "a b"), ""),
+        (|view| add_stopped(view, "a-b").report("b").version = 1, ""),
+        (|view| add_stopped(view, "a b").report("b").version = 1, "ha_old_agent"),
+    ];
+    check(&x_on_a(), codes, rows);
+}
+
+#[test]
 fn records_that_have_yet_to_move_are_a_problem() {
     fn home(view: &mut View) -> &mut NewHome {
         view.catalog.new_home.insert(NewHome { point: "/new".into(), ..NewHome::default() })

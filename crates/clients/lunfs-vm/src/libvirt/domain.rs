@@ -1,0 +1,224 @@
+//! A domain of this machine's libvirt. Its files tell the truth also while libvirt is down, hangs,
+//! or runs a hook, which must not call it. Only commands go through `virsh`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result};
+use lunfs_client::local_files::{modified, names_in, read};
+use lunfs_client::process::Process;
+use lunfs_rules::quoted;
+use rustix::process::Signal;
+
+use super::xml::Xml;
+use crate::command;
+use crate::vm::File;
+
+/// The PID files and the states of running domains.
+pub const RUNNING: &str = "/run/libvirt/qemu";
+/// The configs.
+pub(super) const DEFINED: &str = "/etc/libvirt/qemu";
+/// A directory for each domain, with a file for each snapshot.
+const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+/// The first words of each command.
+pub(super) const VIRSH: [&str; 4] = ["virsh", "--quiet", "--connect", "qemu:///system"];
+
+/// A domain of this machine's libvirt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Domain {
+    /// Its name, which another domain may have.
+    pub name: String,
+    /// Empty if it is unknown: the name then decides.
+    pub uuid: String,
+}
+
+/// Runs virsh with `input` on its stdin, and returns its output.
+pub(super) fn virsh(arguments: &[&str], input: &str) -> Result<String> {
+    let limit = match arguments[0] {
+        "migrate" => "6h",
+        "hostname" => "10s",
+        _ => command::LIMIT,
+    };
+    let output = command::output(limit, &[&VIRSH, arguments].concat(), input)?;
+    output.text(&format!("virsh {}", arguments[0]))
+}
+
+/// Fails unless libvirt answers.
+pub fn ping() -> Result<()> {
+    virsh(&["hostname"], "").map(drop)
+}
+
+/// Adds a domain, or replaces the one that has its name and UUID.
+pub fn define(xml: &str) -> Result<()> {
+    virsh(&["define", "/dev/stdin"], xml).map(drop)
+}
+
+/// Whether a daemon of libvirt has its driver for QEMU, even if it does not answer. An error counts
+/// as a daemon, which may be starting a domain.
+pub fn has_daemon() -> bool {
+    !matches!(Process::of_file(&Path::new(RUNNING).join("driver.pid"), ""), Ok(None))
+}
+
+/// The names of the domains that have a PID file, which may be stale.
+pub fn started() -> Result<BTreeSet<String>> {
+    names_in(RUNNING, ".pid")
+}
+
+/// The names of the domains that libvirt runs, for display.
+pub fn running() -> BTreeSet<String> {
+    &started().unwrap_or_default() & &names_in(RUNNING, ".xml").unwrap_or_default()
+}
+
+impl Domain {
+    /// The domain that has this name here, if libvirt has a file of it. An unreadable file leaves
+    /// the UUID unknown, and fails the comparison of definitions that precedes a start.
+    pub fn named(name: &str) -> Domain {
+        let any = Domain { name: name.into(), uuid: String::new() };
+        let text = [any.status(), any.config()].into_iter().find_map(|text| text.ok().flatten());
+        let uuid = text.and_then(|text| Xml::parse(&text).ok().map(|xml| xml.uuid()));
+        Domain { uuid: uuid.unwrap_or_default(), ..any }
+    }
+
+    /// The domain that has this UUID here, by libvirt's files.
+    pub fn with_uuid(uuid: &str) -> Result<Option<Domain>> {
+        for name in &names_in(DEFINED, ".xml")? | &names_in(RUNNING, ".xml")? {
+            let domain = Domain::named(&name);
+            if !uuid.is_empty() && domain.uuid == uuid {
+                return Ok(Some(domain));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether a UUID may be its own.
+    pub fn has_uuid(&self, uuid: &str) -> bool {
+        self.uuid.is_empty() || uuid.is_empty() || self.uuid == uuid
+    }
+
+    /// Runs a command of virsh on it.
+    pub(super) fn run(&self, command: &str, options: &[&str], input: &str) -> Result<String> {
+        virsh(&[&[command, "--domain", self.id()], options].concat(), input)
+    }
+
+    /// How virsh is to be told of it. That takes a name such as `1` for the number of another one.
+    pub(super) fn id(&self) -> &str {
+        if self.uuid.is_empty() { &self.name } else { &self.uuid }
+    }
+
+    /// Its QEMU, if that runs on this machine.
+    pub fn qemu(&self) -> io::Result<Option<Process>> {
+        let file = self.file(RUNNING, "pid");
+        // QEMU's options double a comma.
+        let guest = format!("guest={},", self.name.replace(',', ",,"));
+        let Some(qemu) = Process::of_file(&file, &guest)? else { return Ok(None) };
+        Ok(self.has_uuid(&qemu.argument_after("-uuid")?.unwrap_or_default()).then_some(qemu))
+    }
+
+    /// Whether its QEMU runs on this machine. An error counts as that, so that it keeps its lock.
+    pub fn is_running(&self) -> bool {
+        !matches!(self.qemu(), Ok(None))
+    }
+
+    fn file(&self, dir: &str, extension: &str) -> PathBuf {
+        format!("{dir}/{}.{extension}", self.name).into()
+    }
+
+    /// The directory of its snapshots.
+    pub fn snapshots(&self) -> PathBuf {
+        Path::new(SNAPSHOTS).join(&self.name)
+    }
+
+    /// Its definition for the next start, without libvirt's comment.
+    pub fn config(&self) -> Result<Option<String>> {
+        self.read_own(DEFINED)
+    }
+
+    /// Its files, live or at its next start. `None`: this machine's libvirt does not have it.
+    pub fn files(&self) -> Result<Option<Vec<File>>> {
+        let Some(text) = self.config()?.or(self.status()?) else { return Ok(None) };
+        Ok(Some(Xml::parse(&text)?.files()))
+    }
+
+    /// Its state and live definition.
+    pub fn status(&self) -> Result<Option<String>> {
+        self.read_own(RUNNING)
+    }
+
+    /// When libvirt has last saved its config.
+    pub fn config_saved(&self) -> Option<SystemTime> {
+        modified(self.file(DEFINED, "xml"))
+    }
+
+    /// When libvirt has last saved its status.
+    pub fn status_saved(&self) -> Option<SystemTime> {
+        modified(self.file(RUNNING, "xml"))
+    }
+
+    /// Asks libvirt for its definition for the next start, in the form that any machine accepts.
+    pub fn portable_definition(&self) -> Result<String> {
+        self.run("dumpxml", &["--inactive", "--security-info", "--migratable"], "")
+    }
+
+    /// Boots it. A state that libvirt has saved on this machine may be older than its disks, and is
+    /// discarded.
+    pub fn boot(&self) -> Result<()> {
+        match self.run("start", &["--force-boot"], "") {
+            Err(error) if !self.is_running() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Says how a state that libvirt has saved is discarded, for people.
+    pub fn how_to_discard_save(&self) -> String {
+        format!("`virsh managedsave-remove {}` discards a managed save", quoted(&self.name))
+    }
+
+    /// Asks its guest to shut down.
+    pub fn shut_down(&self) -> Result<()> {
+        self.run("shutdown", &[], "").map(drop)
+    }
+
+    /// Ends its QEMU. If libvirt is down, it finds the end later.
+    pub fn kill(&self) -> Result<()> {
+        let Err(error) = self.run("destroy", &[], "") else { return Ok(()) };
+        Ok(self.qemu()?.ok_or(error)?.signal(Signal::KILL)?)
+    }
+
+    /// Lets its paused guest continue.
+    pub fn resume(&self) -> Result<()> {
+        self.run("resume", &[], "").map(drop)
+    }
+
+    /// Moves it to the libvirt at `uri` while it runs.
+    pub fn migrate(&self, uri: &str) -> Result<()> {
+        let options = ["--live", "--persistent", "--auto-converge", "--desturi", uri];
+        self.run("migrate", &options, "").map(drop)
+    }
+
+    /// Gives its name to the domain that has its UUID.
+    pub fn take_name(&self) -> Result<()> {
+        self.run("domrename", &["--new-name", &self.name], "").map(drop)
+    }
+
+    /// Takes a snapshot off libvirt's list, and leaves its images.
+    pub fn unlist_snapshot(&self, name: &str) -> Result<()> {
+        self.run("snapshot-delete", &["--metadata", "--snapshotname", name], "").map(drop)
+    }
+
+    /// Puts a snapshot whose images exist on libvirt's list.
+    pub fn list_snapshot(&self, xml: &str) -> Result<()> {
+        let mut options = vec!["--redefine", "--xmlfile", "/dev/stdin"];
+        let is_current = Xml::parse(xml)?.field(&["active"]) == Some("1");
+        options.extend(is_current.then_some("--current"));
+        self.run("snapshot-create", &options, xml).map(drop)
+    }
+
+    fn read_own(&self, dir: &str) -> Result<Option<String>> {
+        let path = self.file(dir, "xml");
+        let Some(text) = read(&path)? else { return Ok(None) };
+        let xml = Xml::parse(&text).with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(self.has_uuid(&xml.uuid()).then(|| xml.without_comment().to_owned() + "\n"))
+    }
+}

@@ -1,0 +1,108 @@
+//! Creates the UEFI variables and the state of a TPM of a new domain on a volume.
+//!
+//! libvirt would do so at the first start, but only a file that exists can get an export. Nor could
+//! swtpm, which does not run as root, create a file in the directory of a VM.
+
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, fchown};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use lunfs_client::disk::unique;
+use lunfs_client::local_files::read_note;
+use lunfs_terminal::out::errln;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::domain::{Domain, define};
+use super::exports;
+use super::xml::{TpmState, Xml, exported_file};
+use crate::command;
+
+const SETTINGS: &str = "/etc/libvirt/qemu.conf";
+/// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
+const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
+/// swtpm cannot grow its file through an export.
+const TPM_SIZE: u64 = 4 << 20;
+
+/// The ID of the user that libvirt runs swtpm as. `None`: that is root.
+fn tpm_user() -> Result<Option<u32>> {
+    let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
+    let values = settings.lines().filter_map(|line| line.trim().strip_prefix("swtpm_user"));
+    let set = values.filter_map(|value| value.split('"').nth(1)).next_back();
+    let id_of = |user: &str| match user.strip_prefix('+') {
+        Some(id) => id.parse().ok(),
+        None => command::run(&["id", "-u", user]).ok()?.trim().parse().ok(),
+    };
+    Ok(set.map_or_else(|| TPM_USERS.into_iter().find_map(id_of), id_of))
+}
+
+/// Creates a file that `fill` completes, unless one has its name.
+fn create(path: &Path, fill: impl FnOnce(&mut fs::File) -> Result<()>) -> Result<()> {
+    let new = path.with_added_extension("new");
+    let write = || {
+        // The directory may belong to a user, who may have put a link there.
+        drop(fs::remove_file(&new));
+        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
+        fill(&mut file)?;
+        // Before it has its name, which a crash in between would give to a part of it.
+        file.sync_all()?;
+        match renameat_with(CWD, &new, CWD, path, RenameFlags::NOREPLACE) {
+            Err(errno) if errno.kind() == ErrorKind::AlreadyExists => Ok(fs::remove_file(&new)?),
+            renamed => anyhow::Ok(renamed?),
+        }
+    };
+    write().with_context(|| format!("cannot create {}", path.display()))
+}
+
+/// Whether this machine has the program for [`create_tpm`].
+pub fn can_create_tpm() -> bool {
+    command::run(&["swtpm_setup", "--print-capabilities"]).is_ok()
+}
+
+/// The state of a new TPM. It has no certificates: as root, swtpm would take the files of its
+/// certificate authority from libvirt's user.
+fn new_tpm() -> Result<Vec<u8>> {
+    let dir = std::env::temp_dir().join(unique("lunfs-tpm-"));
+    fs::DirBuilder::new().mode(0o700).create(&dir)?;
+    let state = format!("file://{}/state", dir.display());
+    let setup = ["swtpm_setup", "--tpm2", "--createek", "--lock-nvram", "--tpm-state", &state];
+    let bytes = command::run(&setup).and_then(|_| Ok(fs::read(dir.join("state"))?));
+    fs::remove_dir_all(&dir)?;
+    bytes
+}
+
+/// Creates the file of a new TPM, unless it exists.
+pub fn create_tpm(path: &Path) -> Result<()> {
+    let user = tpm_user()?;
+    create(path, |file| {
+        file.write_all(&new_tpm()?)?;
+        file.set_len(TPM_SIZE)?;
+        Ok(fchown(&*file, user, None)?)
+    })
+}
+
+/// Gives a new domain its UEFI variables, whose template libvirt has only now chosen, and their
+/// export. A domain without that starts too, so a failure is only printed.
+pub(super) fn complete(domain: &Domain) -> Result<()> {
+    let text = domain.run("dumpxml", &["--inactive", "--security-info"], "")?;
+    let xml = Xml::parse(&text)?;
+    if let Some(TpmState::Local(path)) = xml.tpm_state() {
+        errln!("this libvirt is too old to keep a TPM on a volume, and keeps it in {path}");
+    }
+    let Some(layer) = xml.layers().find(|layer| layer.node.has_tag_name("nvram")) else {
+        return Ok(());
+    };
+    // One that exists has got its export already.
+    let file = layer.path().filter(|path| exported_file(path).is_none());
+    let Some((file, template)) = file.zip(layer.node.attribute("template")) else {
+        return Ok(());
+    };
+    let switch = || {
+        let bytes = fs::read(template).with_context(|| format!("cannot read {template}"))?;
+        create(file.as_ref(), |file| Ok(file.write_all(&bytes)?))?;
+        define(&exports::with_exports(&text)?)
+    };
+    switch().unwrap_or_else(|why| errln!("its UEFI variables get no export: {why:#}"));
+    Ok(())
+}

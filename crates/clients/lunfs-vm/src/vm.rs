@@ -1,0 +1,189 @@
+//! A VM and its files, whichever manager has it.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use lunfs_api::request;
+use lunfs_client::control;
+use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::is_too_old;
+use lunfs_paths::resolve::{self, Resolved};
+use lunfs_paths::series;
+use lunfs_sys::Mount;
+use lunfs_sys::text::decode;
+
+/// A domain of libvirt, or a VM of Proxmox VE.
+#[derive(Clone, Debug, Default)]
+pub struct Vm {
+    /// The name of a domain, or `vm/ID`. No domain has a slash in its own.
+    pub name: String,
+    /// Its ID in Proxmox VE.
+    pub vmid: Option<u32>,
+    /// Tells it from an earlier VM of its name.
+    pub uuid: Option<String>,
+    /// Its XML or its configuration, for its next start.
+    pub definition: String,
+    /// The rules of its firewall in Proxmox VE.
+    pub firewall: Option<String>,
+    /// Its guest has an agent that may freeze its file systems.
+    pub has_agent: bool,
+    /// The files that it uses now.
+    pub files: Vec<File>,
+    /// The further disks that it gets at its next start.
+    pub pending: Vec<File>,
+}
+
+/// Anything that a VM reads or writes on storage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct File {
+    /// The name of its drive in the VM, such as `vda` or `scsi0`; empty if it is no drive.
+    pub key: String,
+    /// What it holds.
+    pub role: Role,
+    /// How the VM reaches it.
+    pub attachment: Attachment,
+    /// The pool or storage of the manager, and its name there, if the VM names it so.
+    pub stored_as: Option<(String, String)>,
+    /// The guest writes it.
+    pub is_written: bool,
+    /// The VM also starts without it.
+    pub is_optional: bool,
+    /// Its definition leaves it out of backups.
+    pub is_excluded: bool,
+}
+
+/// What a file holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A disk of the guest.
+    Disk,
+    /// An image that the disk of the same key builds on.
+    Backing,
+    /// A CD, a floppy or a cloud-init drive.
+    Medium,
+    /// The variables of UEFI.
+    Variables,
+    /// The permanent state of a TPM.
+    Tpm,
+    /// Firmware, a kernel or a shared directory. It never has an export.
+    Other,
+}
+
+/// How a VM reaches a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Attachment {
+    /// Through the file export of this path, which follows the file when it moves.
+    Export(String),
+    /// By this path, which may be on no volume.
+    Direct(String),
+    /// Through this socket of NBD.
+    Nbd(String),
+    /// Through this socket of vhost-user-blk.
+    VhostUser(String),
+    /// It is a device, or on a server, under this name.
+    Device(String),
+    /// It is in a pool that this machine's manager lacks.
+    Undefined,
+    /// That cannot be told, for this reason.
+    Unknown(String),
+}
+
+impl Role {
+    /// Whether it is state that libvirt silently makes anew where it is missing.
+    pub fn is_state(self) -> bool {
+        matches!(self, Role::Variables | Role::Tpm)
+    }
+}
+
+impl File {
+    /// A file that is no drive, that the guest only reads, and without which it does not start.
+    pub fn new(role: Role, attachment: Attachment) -> File {
+        File {
+            key: String::new(),
+            role,
+            attachment,
+            stored_as: None,
+            is_written: false,
+            is_optional: false,
+            is_excluded: false,
+        }
+    }
+
+    /// The path that its definition gives it, without the directory of the exports.
+    pub fn path(&self) -> Option<&str> {
+        match &self.attachment {
+            Attachment::Export(path) | Attachment::Direct(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Its path, or that of the disk which a daemon of this machine exports at its socket.
+    pub fn find(&self) -> Result<PathBuf> {
+        match &self.attachment {
+            Attachment::Export(path) | Attachment::Direct(path) => Ok(path.into()),
+            Attachment::Nbd(socket) | Attachment::VhostUser(socket) => exported_at(socket)?
+                .with_context(|| format!("no lunfs volume is exported at {socket}")),
+            Attachment::Device(_) => bail!("it is neither a file nor an export"),
+            Attachment::Undefined => bail!("its pool is not defined on this machine"),
+            Attachment::Unknown(why) => bail!("{why}"),
+        }
+    }
+
+    /// Its place on a volume, on whichever member of a pool that is now. `None`: it is on none.
+    pub fn on_volume(&self) -> Result<Option<Resolved>> {
+        let path = match &self.attachment {
+            Attachment::Nbd(socket) | Attachment::VhostUser(socket) => exported_at(socket)?,
+            Attachment::Device(_) | Attachment::Undefined => None,
+            _ => Some(self.find()?),
+        };
+        path.map_or(Ok(None), |path| resolve::on_volume(&series::real(&path)?))
+    }
+}
+
+/// The disk that a daemon of this machine exports at a socket.
+fn exported_at(socket: &str) -> Result<Option<PathBuf>> {
+    first_found(control::lunfs_mounts()?.iter().map(|mount| exported_by(mount, socket)))
+        .with_context(|| format!("cannot find the export at {socket}"))
+}
+
+fn exported_by(mount: &Mount, socket: &str) -> Result<Option<PathBuf>> {
+    let exports = match call(mount, request::FindExports { key: socket.into() }) {
+        Err(why) if is_too_old(&why) => return Ok(None),
+        exports => exports?,
+    };
+    let found = exports.into_iter().find_map(|export| export.path.zip(export.settings));
+    let Some((path, settings)) = found else { return Ok(None) };
+    let file = mount.point.join(decode(&path));
+    ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
+    let located = lunfs_pool::locate(&file)?;
+    Ok(Some(located.map_or(file, |located| located.named.pool.path(&located.named.name))))
+}
+
+/// The first thing that a search has found. A failed search hides no other, but `None` means that
+/// all have succeeded.
+fn first_found<T>(searches: impl IntoIterator<Item = Result<Option<T>>>) -> Result<Option<T>> {
+    let mut nothing = Ok(None);
+    for search in searches {
+        match search {
+            Ok(Some(found)) => return Ok(Some(found)),
+            failed_or_empty => nothing = nothing.and(failed_or_empty),
+        }
+    }
+    nothing
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_sys::HostError;
+
+    use super::*;
+
+    /// After a timeout, a disk on vhost-user passed for foreign, and its VM's backup lacked it.
+    #[test]
+    fn an_export_is_foreign_only_if_all_daemons_have_answered() {
+        let silent = || Err(HostError::timeout("no response").into());
+        assert_eq!(first_found([silent(), Ok(None), Ok(Some(1))]).unwrap(), Some(1));
+        assert_eq!(first_found::<u8>([Ok(None), Ok(None)]).unwrap(), None);
+        assert!(first_found([Ok(None), silent(), Ok(None)]).is_err());
+    }
+}
