@@ -379,3 +379,22 @@ fn state_that_only_one_machine_has_is_refused_and_if_it_comes_later_reported() {
     wait_for_state(&bed.fixture, "b", "running", Some("a"));
     assert!(!problems().contains("ha_local_state"), "{}", problems());
 }
+
+/// libvirt escapes the name of its PID file, so HA took it for stopped, and started it again.
+#[test_needs(fuse, cgroups)]
+fn a_domain_with_markup_in_its_name_is_seen_to_run() {
+    let bed = Bed::new("markup");
+    let xml = bed.xml("old", "").replace("<name>vm", "<name>R&amp;D");
+    fs::write("/etc/libvirt/qemu/R&D.xml", &xml).unwrap();
+    let state = format!("<domstatus state='running' reason='booted'>{xml}</domstatus>");
+    fs::write("/run/libvirt/qemu/R&D.xml", state).unwrap();
+    bed.ok(&format!(
+        "cd /run/libvirt/qemu; rm {CONFIG}; sed -i s/vm.xml/R?D.xml/ /usr/local/bin/virsh
+        setsid sh -c 'while :; do sleep 0.2; done' 'guest=R&D,' -uuid {UUID} <&- >&- 2>&- &
+        echo $! | tee vm.pid >'R&amp;D.pid'"
+    ));
+    bed.ok("lunfs ha add --volume a 'R&D'");
+    let _agent = Agent::start(&bed.fixture, "a");
+    wait_for_state(&bed.fixture, "b", "running", Some("a"));
+    bed.ok("[ ! -e /run/boots ]");
+}

@@ -13,6 +13,7 @@ use lunfs_restic::id::Id;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::copy::{NewDisk, NewFiles};
+use lunfs_vm::libvirt::state::give_to_swtpm;
 use lunfs_vm::libvirt::{TPM_STATES, TpmState, Xml};
 use lunfs_vm::proxmox;
 use lunfs_vm::proxmox::cluster::Storage;
@@ -126,6 +127,9 @@ impl Beside<'_> {
             }
             _ => self.copy(TPM, &tpm)?,
         };
+        if has_tpm {
+            give_to_swtpm(decode(&tpm).as_ref())?;
+        }
         let Some(xml) = xml else { return Ok(None) };
         let disks = self.disks.iter().map(|(old, new)| NewDisk {
             named: old.named.as_deref(),

@@ -226,7 +226,7 @@ impl Cause {
             Self::Encryption => "is encrypted; decrypt it in VMware",
             Self::Tpm => {
                 "has a TPM, whose keys cannot be imported; suspend BitLocker or have its recovery \
-                 key at hand, and add --new-tpm or --omit DEVICE"
+                 key at hand, and add --new-tpm or --omit DEVICE (in a batch, --new-tpm=VM)"
             }
             Self::SharedBus => {
                 "is on a shared bus, whose reservations no guest gets on lunfs; add --omit DEVICE, \

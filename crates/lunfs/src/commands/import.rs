@@ -358,7 +358,9 @@ fn import(import: &VmImport<'_>, options: &Options) -> Result<ExitCode> {
         None if options.instant => {
             "can start; keep its source until `lunfs disk fill` returns for each disk".into()
         }
-        None if result.registered => format!("is imported and registered ({took})"),
+        None if result.registered => {
+            format!("is imported, and registered as {} ({took})", import.result().new.name)
+        }
         None => format!("is imported ({took})"),
     };
     result.print(&format!("{name} {state}"), true);

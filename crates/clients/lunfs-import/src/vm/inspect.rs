@@ -177,7 +177,8 @@ impl<'a> Inspected<'a> {
         ensure!(
             self.is_frozen || self.inventory.is_attached_twice(top),
             "it is shared, but no other VM of the sources has it, and one may still write it. Give \
-             the directories of all its VMs, or shut those down and add --source-is-frozen"
+             the directories of all its VMs, or shut those down and add --source-is-frozen (in a \
+             batch, --source-is-frozen=VM)"
         );
         for other in self.inventory.vms_with(top).filter(|other| !is_same(other, &self.found)) {
             if let Some(sign) = other

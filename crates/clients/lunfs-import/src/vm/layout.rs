@@ -36,7 +36,7 @@ pub struct Layout {
     /// Stands for the VM, or for its test, on each of its disks.
     pub(super) key: String,
     /// The VM for its manager.
-    pub(super) new: NewVm,
+    pub new: NewVm,
     /// Under libvirt, the file of its TPM, unless libvirt creates a directory for that.
     pub(super) tpm: Option<PathBuf>,
     /// The disks, in the order of the VM.

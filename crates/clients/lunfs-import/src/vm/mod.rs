@@ -273,13 +273,18 @@ impl<'a> VmImport<'a> {
     fn ensure_possible(&self) -> Result<()> {
         let Inspected { sign_of_life, disks, inventory, is_frozen, .. } = &self.vm;
         let is_instant = self.order.mode == Mode::Instant;
+        // Without a name, an option would cover the whole batch.
+        let for_it = match self.order.is_batch {
+            true => format!("={}", lunfs_rules::quoted(&self.vm.found.vm.name)),
+            false => String::new(),
+        };
         if let Some(sign) = sign_of_life {
             let has_frozen_link = |disk: &inspect::Disk| disk.opened.chain.depth() > 0;
             let other = if is_instant { "omit --instant" } else { "take a snapshot of it" };
             ensure!(
                 !is_instant && disks.iter().any(has_frozen_link),
                 "the VM runs, as {sign} shows. Shut it down, or {other} to copy most of it now. If \
-                 a crash or a copy has left that file, add --source-is-frozen"
+                 a crash or a copy has left that file, add --source-is-frozen{for_it}"
             );
         }
         let vm = &self.vm.found.vm;
@@ -299,7 +304,7 @@ impl<'a> VmImport<'a> {
         ensure!(
             !is_instant || !has_lun || *is_frozen,
             "ESXi could change or delete the VM on this LUN before all data has arrived. Unmap the \
-             LUN from ESXi or use a snapshot of it, and add --source-is-frozen"
+             LUN from ESXi or use a snapshot of it, and add --source-is-frozen{for_it}"
         );
         if let Some(file) = disks.iter().find_map(|disk| disk.opened.packed.as_ref())
             && is_instant

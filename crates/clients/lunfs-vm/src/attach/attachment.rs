@@ -135,7 +135,8 @@ impl Attachment {
         if self.is_linked(&path) { remove_link(&path) } else { ensure_no_image(&path) }
     }
 
-    fn path(&self) -> Result<PathBuf> {
+    /// The path that the VM opens.
+    pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = PathBuf::from(format!("{FILE_EXPORTS}{}", self.disk));
         let leaves = path.components().any(|part| part == Component::ParentDir);
         ensure!(!leaves, "{} contains `..`: name the disk without it", path.display());

@@ -22,6 +22,9 @@ pub const RUNNING: &str = "/run/libvirt/qemu";
 pub(super) const DEFINED: &str = "/etc/libvirt/qemu";
 /// A directory for each domain, with a file for each snapshot.
 const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+/// What libvirt replaces in the name of a PID file, and in that of no other file.
+const ESCAPES: [(&str, &str); 5] =
+    [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("'", "&apos;"), ("\"", "&quot;")];
 /// The first words of each command.
 pub(super) const VIRSH: [&str; 4] = ["virsh", "--quiet", "--connect", "qemu:///system"];
 
@@ -63,7 +66,8 @@ pub fn has_daemon() -> bool {
 
 /// The names of the domains that have a PID file, which may be stale.
 pub fn started() -> Result<BTreeSet<String>> {
-    names_in(RUNNING, ".pid")
+    let plain = |name: String| ESCAPES.iter().rfold(name, |name, (c, to)| name.replace(to, c));
+    Ok(names_in(RUNNING, ".pid")?.into_iter().map(plain).collect())
 }
 
 /// The names of the domains that libvirt runs, for display.
@@ -109,10 +113,16 @@ impl Domain {
 
     /// Its QEMU, if that runs on this machine.
     pub fn qemu(&self) -> io::Result<Option<Process>> {
-        let file = self.file(RUNNING, "pid");
+        let escaped = ESCAPES.iter().fold(self.name.clone(), |name, (c, to)| name.replace(c, to));
         // QEMU's options double a comma.
         let guest = format!("guest={},", self.name.replace(',', ",,"));
-        let Some(qemu) = Process::of_file(&file, &guest)? else { return Ok(None) };
+        let find = |name| Process::of_file(format!("{RUNNING}/{name}.pid").as_ref(), &guest);
+        // The escapes are not documented. Without them, a running domain must not pass for stopped.
+        let qemu = match find(&escaped)? {
+            None if escaped != self.name => find(&self.name)?,
+            found => found,
+        };
+        let Some(qemu) = qemu else { return Ok(None) };
         Ok(self.has_uuid(&qemu.argument_after("-uuid")?.unwrap_or_default()).then_some(qemu))
     }
 

@@ -12,6 +12,7 @@ use lunfs_paths::{finish, resolve};
 use lunfs_terminal::out::errln;
 
 use super::pools::{self, PoolKind};
+use super::state;
 use super::switch::{self, Below, Source};
 use crate::attach::attachment::{Attachment, Content};
 use crate::attach::backing::{Backing, chain_of};
@@ -86,6 +87,9 @@ impl switch::Files for Volumes {
 pub fn start(xml: &str) -> Result<()> {
     for Source { attachment, below } in switch::sources(xml)? {
         attachment.start()?;
+        if attachment.content == Content::Tpm {
+            state::give_to_swtpm(&attachment.path()?)?;
+        }
         match below {
             Below::Header => attachment.backing()?.iter().try_for_each(Attachment::start)?,
             Below::Export(named) => ensure_backing_file(&attachment.disk, &named)?,

@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, fchown};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, fchown, lchown};
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -37,6 +37,12 @@ fn tpm_user() -> Result<Option<u32>> {
     Ok(set.map_or_else(|| TPM_USERS.into_iter().find_map(id_of), id_of))
 }
 
+/// Lets libvirt's swtpm open its state. libvirt runs `swtpm_setup` before it changes any owner.
+pub fn give_to_swtpm(path: &Path) -> Result<()> {
+    let user = tpm_user()?.filter(|_| rustix::process::geteuid().is_root());
+    lchown(path, user, None).with_context(|| format!("cannot give {} to swtpm", path.display()))
+}
+
 /// Creates a file that `fill` completes, unless one has its name.
 fn create(path: &Path, fill: impl FnOnce(&mut fs::File) -> Result<()>) -> Result<()> {
     let new = path.with_added_extension("new");
@@ -52,7 +58,9 @@ fn create(path: &Path, fill: impl FnOnce(&mut fs::File) -> Result<()>) -> Result
             renamed => anyhow::Ok(renamed?),
         }
     };
-    write().with_context(|| format!("cannot create {}", path.display()))
+    write()
+        .inspect_err(|_| drop(fs::remove_file(&new)))
+        .with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Whether this machine has the program for [`create_tpm`].
@@ -88,7 +96,10 @@ pub(super) fn complete(domain: &Domain) -> Result<()> {
     let text = domain.run("dumpxml", &["--inactive", "--security-info"], "")?;
     let xml = Xml::parse(&text)?;
     if let Some(TpmState::Local(path)) = xml.tpm_state() {
-        errln!("this libvirt is too old to keep a TPM on a volume, and keeps it in {path}");
+        errln!(
+            "its TPM is on this machine only, in {path}: its definition is older than this lunfs, \
+             or libvirt is older than 10.10. The manual's page on HA says how to move it"
+        );
     }
     let Some(layer) = xml.layers().find(|layer| layer.node.has_tag_name("nvram")) else {
         return Ok(());
@@ -103,6 +114,11 @@ pub(super) fn complete(domain: &Domain) -> Result<()> {
         create(file.as_ref(), |file| Ok(file.write_all(&bytes)?))?;
         define(&exports::with_exports(&text)?)
     };
-    switch().unwrap_or_else(|why| errln!("its UEFI variables get no export: {why:#}"));
+    if let Err(why) = switch() {
+        errln!(
+            "its UEFI variables get no export: {why:#}. After its first start, pass its XML \
+             through `lunfs libvirt-xml`"
+        );
+    }
     Ok(())
 }

@@ -49,8 +49,8 @@ printf '%s\n' 'auth_unix_rw = "none"' "host_uuid = \"$(cat /proc/sys/kernel/rand
 cat >/etc/libvirt/qemu.conf <<END
 user = "root"
 group = "root"
-swtpm_user = "root"
-swtpm_group = "root"
+swtpm_user = "$tpm_user"
+swtpm_group = "$tpm_user"
 security_driver = "none"
 dynamic_ownership = 0
 namespaces = []
@@ -156,7 +156,19 @@ pub fn packages() -> Result<PathBuf> {
 
 /// Boots a machine with libvirt and an agent.
 pub fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
-    let setup = format!("tree={} source={}\n{SETUP}", tree.display(), root().display());
+    boot_with_tpm_user(world, name, tree, "root")
+}
+
+/// Like [`boot`], with swtpm as this user.
+pub fn boot_with_tpm_user(
+    world: &World,
+    name: &'static str,
+    tree: &Path,
+    user: &str,
+) -> Result<Machine> {
+    let source = root();
+    let setup =
+        format!("tree={} source={} tpm_user={user}\n{SETUP}", tree.display(), source.display());
     let machine = Machine::boot(world, name, &setup)?;
     // The first query makes libvirt probe QEMU, as its start on a real machine would.
     wait_until("libvirtd", || Ok(machine.run("sleep 0.2; virsh capabilities").is_ok()))?;

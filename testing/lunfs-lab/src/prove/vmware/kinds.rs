@@ -50,7 +50,7 @@ const KINDS: [Kind; 7] = [
             for file in $state; do [ \"$(tail -c 4 $file)\" = kept ]; done",
         ..PLAIN
     },
-    Kind { dir: "named", name: "SQL Server, B\u{fc}ro (prod)", ..PLAIN },
+    Kind { dir: "named", name: "SQL Server, B\u{fc}ro (R&D)", ..PLAIN },
     Kind {
         dir: "split",
         name: "split",
@@ -141,7 +141,7 @@ fn verify(machine: &Machine, mark: u8) -> Result<()> {
 }
 
 fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
-    let machine = libvirt::boot(world, name, tree)?;
+    let machine = libvirt::boot_with_tpm_user(world, name, tree, "tss")?;
     machine.run(&format!(
         "for n in 2 3; do mkdir /run/ds$n
         lunfs mount ds$n.img /run/ds$n --host {name} --log logs/{name}-$n.jsonl; done"
@@ -151,7 +151,7 @@ fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
 
 /// Repeats the import, which must change no domain, copy nothing and advise nothing.
 fn import_again(machine: &Machine) -> Result<()> {
-    let state = "cat /etc/libvirt/qemu/*.xml; find /run/ds? -name '*.raw*' | sort";
+    let state = "grep -r . /etc/libvirt/qemu || :; find /run/ds? -name '*.raw*' | sort";
     let before = machine.run(state)?;
     for option in ["", "--register"] {
         let said = machine.run(&format!("{IMPORT} {option}"))?;
@@ -161,12 +161,17 @@ fn import_again(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Drains the first volume. Only the files that a kind names may stay.
+/// Drains the first volume under the VMs, and again without them: their UEFI variables and TPMs
+/// move only then. Only the files that a kind names may stay.
 fn drain(machine: &Machine) -> Result<()> {
     machine.run(
         "lunfs pool create p /run/ds1 /run/ds2; lunfs ha move-records --volume /run/ds1 /run/ds2",
     )?;
-    print!("{}", machine.run("lunfs pool drain /run/ds1 || :")?);
+    let drain = "lunfs pool drain /run/ds1 || :";
+    machine.run(drain)?;
+    machine.run("! find /run/ds1 -name '*-[01].raw' | grep .")?;
+    for_each(machine, "mark 3; lunfs ha stop --force \"$n\"")?;
+    print!("{}", machine.run(drain)?);
     let left = machine.run("find /run/ds1 -name .lunfs -prune -o -type f -print")?;
     let wanted = Vec::from_iter(KINDS.iter().filter_map(|kind| kind.stays));
     let is_wanted = wanted.iter().all(|end| left.lines().any(|file| file.ends_with(end)));
@@ -211,7 +216,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     }
 
     drain(&second)?;
-    for_each(&second, "mark 3; lunfs ha stop --force \"$n\"; lunfs ha start \"$n\"")?;
+    for_each(&second, "lunfs ha start \"$n\"")?;
     wait_for_all_of(&second, "/run/ds2", |host| host == "m2")?;
     verify(&second, 3)?;
     import_again(&second)?;
