@@ -28,8 +28,9 @@ pub fn if_disk<T>(reply: Result<T>) -> Result<Option<T>> {
 /// The identity of the volume on which a path is or would be.
 pub fn volume_at(path: &str) -> Result<Option<String>> {
     let path = PathBuf::from(decode(path));
-    let found = if path.is_absolute() { resolve::on_volume(&path)? } else { None };
-    found.map(|found| found.volume()).transpose()
+    // Not through the link that a move has left: the series of a disk stays with its name.
+    let dir = path.ancestors().find(|above| path.is_absolute() && above.is_dir());
+    dir.map_or(Ok(None), resolve::on_volume)?.map(|found| found.volume()).transpose()
 }
 
 /// Whether a repository is a directory on the volume of one of these disks, and would be lost with

@@ -37,7 +37,8 @@ use crate::manager::{Commands, Pause};
 use crate::managers::manager_of;
 use crate::vm::Vm;
 
-const NOTES: &str = "/run/lunfs/held";
+/// Not in `/run/lunfs`, which only root can read.
+const NOTES: &str = "/run/lunfs-held";
 /// How long `status` waits for a manager to say whether a guest is still held.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -46,7 +46,7 @@ fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_
     assert!(
         !site.run("rm calls; echo $$ >die; exec lunfs backup create --domain vm").status.success()
     );
-    assert_eq!(site.ok("echo $(cat calls)"), "domfsfreeze domfsthaw");
+    lunfs_harness::wait_until("the thaw", || site.ok("xargs <calls") == "domfsfreeze domfsthaw");
     site.refused(
         "rm die; sed -i s/cdrom/disk/ domain.xml; lunfs backup create --domain vm",
         "snapshot='no'",

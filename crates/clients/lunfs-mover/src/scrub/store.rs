@@ -396,7 +396,7 @@ mod tests {
         for planted in ["missing", "file", "file/scrub", "link", "loop/scrub"] {
             assert!(!is_found(planted).unwrap(), "{planted}");
         }
-        assert!(is_found(&"x".repeat(999)).is_err());
+        assert!(is_found("no\0path").is_err());
     }
 
     #[test]
