@@ -194,7 +194,9 @@ impl Worker {
                 let base = String::from_utf8_lossy(&entry.name).into_owned();
                 let path = format!("{directory}/{base}");
                 let found = self.found(&path, id, &entry.name, &mut listing).await?;
-                if found.kind == NodeKind::Directory {
+                // A cycle would never end. The comparison then names the surplus path.
+                let is_seen = listing.names.values().any(|other| other.id == found.id);
+                if found.kind == NodeKind::Directory && !is_seen {
                     open.push((path.clone(), found.id));
                 }
                 listing.names.insert(path, found);
