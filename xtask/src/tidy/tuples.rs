@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::{File, Finding};
 
 /// The tuple assignments that each directory may have; any other may have none. Never raise one.
-const CEILINGS: &[(&str, usize)] = &[("crates", 2028), ("testing", 562), ("xtask", 8)];
+const CEILINGS: &[(&str, usize)] = &[("crates", 1960), ("testing", 562), ("xtask", 8)];
 /// How far a count may fall below its ceiling before the ceiling must follow.
 const SLACK: usize = 50;
 

@@ -61,8 +61,8 @@ impl<'a> RestoredVm<'a> {
             return Ok(None);
         };
         let (config, vmid) = (Config(text), options.vmid.unwrap_or(old_vmid));
-        let (storages, names) =
-            (proxmox::storages()?.unwrap_or_default(), config.file_names(old_vmid, vmid));
+        let storages = proxmox::storages()?.unwrap_or_default();
+        let names = config.file_names(old_vmid, vmid);
         let first = config.disks().find_map(|disk| disk.storage());
         let mut disks = BTreeMap::new();
         for drive in config.disks() {

@@ -75,7 +75,8 @@ fn a_lock_is_released_only_after_its_grant_is_revoked() {
     for (delay, is_neighbour_released) in [(5, true), (500, false)] {
         on_shared_volume(DEFAULT_SIZE, async |env, _, a, b| {
             let kernel = Kernel::of(env, a, delay);
-            let (dir, near) = (mkdir(a, "dir").await, mkdir(a, "near").await);
+            let dir = mkdir(a, "dir").await;
+            let near = mkdir(a, "near").await;
             assert!(kernel.take(a, dir) && kernel.take(a, near));
             let watch = async {
                 while holds(a, dir) {

@@ -97,7 +97,8 @@ fn a_file_deleted_after_lookup_cannot_be_opened() {
 fn an_open_file_outlives_the_host_that_deleted_it() {
     for dies in [false, true] {
         on_volume(512 << 20, async |env, _| {
-            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+            let a = mount(env, "a").await;
+            let b = mount(env, "b").await;
             let mut serve_b = Box::pin(b.serve());
             let (mut f, mut before) = (a.root(), 0);
             let scenario = async {
@@ -132,7 +133,8 @@ fn an_open_file_outlives_the_host_that_deleted_it() {
 #[test]
 fn an_open_deleted_file_is_freed_when_its_opener_dies() {
     on_volume(512 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_a = Box::pin(a.serve());
         let before = while_serving(join(b.serve(), &mut serve_a), async {
             make(&a, "first", pattern(1, 1)).await;
@@ -179,7 +181,9 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
 #[test]
 fn mass_deletion_batches_opener_queries() {
     on_volume(512 << 20, async |env, _| {
-        let (a, b, c) = (mount(env, "a").await, mount(env, "b").await, mount(env, "c").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
+        let c = mount(env, "c").await;
         let scenario = async {
             let names: Vec<String> = (0..600).map(|n| format!("f{n}")).collect();
             let mut files = Vec::new();
@@ -210,7 +214,8 @@ fn mass_deletion_batches_opener_queries() {
 #[test]
 fn a_hung_host_keeps_its_files_until_it_is_recovered() {
     on_volume(512 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_a = Box::pin(a.serve());
         let f = while_serving(join(b.serve(), &mut serve_a), async {
             let f = make(&a, "f", pattern(4 * MIB, 1)).await;
@@ -241,7 +246,8 @@ fn a_hung_host_keeps_its_files_until_it_is_recovered() {
 #[test]
 fn an_unanswered_opener_query_is_withdrawn() {
     on_volume(512 << 20, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let f = then_unmount(&a, async {
             let f = make(&a, "f", pattern(1, 1)).await;
             a.dirs.unlink(a.root(), b"f").await.expect("unlink");

@@ -64,7 +64,8 @@ fn a_merge_on_a_full_volume_keeps_written_blocks_writable() {
         }
         a.files.open(d, Access::Write).await.expect("open");
         // Stop the merge at the second extent that both layers have.
-        let (contents, tries) = (lun.path(), Rc::new(Cell::new(0)));
+        let contents = lun.path();
+        let tries = Rc::new(Cell::new(0));
         let tried = tries.clone();
         lun.set_rule(move |request| {
             let fails =

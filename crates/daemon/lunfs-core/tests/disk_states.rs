@@ -145,7 +145,8 @@ async fn attempt(operation: Operation, v: &Volume, d: FileId, remote: &Remote) -
 
 fn try_pair(condition: Condition, operation: Operation) {
     on_volume(64 * MIB, async |env, _| {
-        let (a, b) = (&mount(env, "a").await, &mount(env, "b").await);
+        let a = &mount(env, "a").await;
+        let b = &mount(env, "b").await;
         let remote = &Remote::new(env, vec![0; SIZE as usize]);
         let pair = async {
             let d = match condition {

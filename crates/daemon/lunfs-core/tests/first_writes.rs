@@ -215,7 +215,8 @@ fn writes_go_on_while_a_half_full_log_is_flushed() {
 #[test]
 fn the_first_writes_of_a_guest_thread_outlive_its_daemon() {
     on_volume(64 * MIB, async |env, lun| {
-        let (machine, dying) = (machine(1), mount(env, "a").await);
+        let machine = machine(1);
+        let dying = mount(env, "a").await;
         let work = async {
             let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
             let guest = start(env, lun, &dying, export).await;
@@ -299,7 +300,8 @@ fn no_flush_bypasses_the_core_while_another_export_has_the_loan() {
 /// Runs a scenario, after which the daemon dies. Returns the first byte that the guest then reads.
 fn first_byte_after_resuming(scenario: impl AsyncFnOnce(&Guest)) -> u8 {
     on_volume(64 * MIB, async |env, lun| {
-        let (machine, dying) = (machine(1), mount(env, "a").await);
+        let machine = machine(1);
+        let dying = mount(env, "a").await;
         let work = async {
             let export = Export::new(&dying, &machine, snapshotted_disk(&dying).await, false).await;
             let guest = start(env, lun, &dying, export).await;

@@ -31,7 +31,8 @@ fn leave_root_transfers_in_cache(lun: &MemoryLun, v: &Volume) -> Rc<Cell<u32>> {
 #[test]
 fn a_transferred_lock_is_durable_before_commits_under_it() {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let root = b.root();
         served(&[&a, &b], async {
             let id = b.dirs.create(root, b"old", file()).await.expect("create").id;
@@ -68,7 +69,8 @@ fn a_transferred_lock_is_durable_before_commits_under_it() {
 #[test]
 fn a_read_that_spans_a_recovery_is_not_trusted() {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let root = a.root();
         let (mut serve_a, mut serve_b) = (Box::pin(a.serve()), Box::pin(b.serve()));
         let id = while_serving(join(&mut serve_a, &mut serve_b), async {
@@ -122,7 +124,8 @@ async fn dies_with_a_file(
 #[test]
 fn a_lock_whose_inode_is_unreadable_is_restored_unchanged() {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_b = Box::pin(b.serve());
         let id = dies_with_a_file(env, &a, &mut serve_b).await;
         let recovers = b.clone();
@@ -152,7 +155,8 @@ fn recover_despite_misread(
     misread: impl Fn(&MemoryLun, &Volume, FileId) -> BlockNo,
 ) {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let (root, mut serve_b) = (a.root(), Box::pin(b.serve()));
         let id = dies_with_a_file(env, &a, &mut serve_b).await;
         let offset = misread(lun, &a, id).offset();
@@ -227,7 +231,8 @@ fn a_misread_system_lock_is_corruption_not_a_stale_handle() {
 #[test]
 fn an_inode_older_than_its_free_lock_is_rejected() {
     on_volume(512 << 20, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&a, &b], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let inode = id.addr.plus(1).offset();
@@ -255,7 +260,8 @@ fn an_inode_older_than_its_free_lock_is_rejected() {
 #[test]
 fn a_stale_handle_does_not_reach_a_new_file_at_its_address() {
     on_volume(512 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&a, &b], async {
             let old = a.dirs.create(a.root(), b"old", file()).await.expect("create").id;
             a.data.write(old, 0, pattern(100, 1)).await.expect("write");
@@ -286,7 +292,8 @@ fn a_stale_handle_does_not_reach_a_new_file_at_its_address() {
 #[test]
 fn a_lost_ring_is_repeated() {
     on_volume(512 << 20, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         served(&[&a, &b], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             let bells = HEARTBEAT_START.plus(a.slot().0.into()).offset() + SECTOR as u64;

@@ -50,7 +50,8 @@ fn remove_chain_hints(lun: &MemoryLun, v: &Volume) {
 #[test]
 fn warm_reads_load_no_map_within_the_budget_and_stay_right_beyond_it() {
     on_volume(1024 * MIB, async |env, lun| {
-        let (a, at) = (mount(env, "a").await, |n: u64| n * 7919 % 1200 * 64 * EXTENT);
+        let a = mount(env, "a").await;
+        let at = |n: u64| n * 7919 % 1200 * 64 * EXTENT;
         let d = then_unmount(&a, async {
             let d = disk(&a, "d", 1200 * 64 * EXTENT).await;
             for n in 0..1200 {

@@ -60,7 +60,8 @@ fn a_mend_reaches_the_heirs_of_a_snapshot_on_all_hosts_and_no_older_one() {
 #[test]
 fn a_mended_range_counts_as_changed_since_the_snapshots_of_that_time() {
     on_shared_volume(512 * MIB, async |_, _, a, b| {
-        let (d, at) = (disk(a, "d", 1 << 40).await, 1 << 39);
+        let d = disk(a, "d", 1 << 40).await;
+        let at = 1 << 39;
         a.disks.snapshot(d, b"s").await.expect("snapshot");
         mend(a, d, "s", at, &pattern(LEN, 1)).await.expect("mend");
         assert_eq!(changes(b, d, "s").await, [Change { at, len: EXTENT, has_data: true }]);
@@ -73,7 +74,8 @@ fn a_mended_range_counts_as_changed_since_the_snapshots_of_that_time() {
 fn after_a_crash_at_any_write_the_extent_is_old_or_mended_and_marked() {
     for crash_at in 0.. {
         let has_crashed = on_volume(256 * MIB, async |env, lun| {
-            let (a, writes) = (mount(env, "a").await, Rc::new(Cell::new(0)));
+            let a = mount(env, "a").await;
+            let writes = Rc::new(Cell::new(0));
             let work = async {
                 let d = disk(&a, "d", MIB).await;
                 put(&a, d, 0, &pattern(LEN, 1)).await;

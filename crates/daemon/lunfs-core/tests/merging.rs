@@ -238,7 +238,8 @@ async fn mixed(v: &Volume, blocks: u64) -> (FileId, Vec<u8>) {
 fn the_recovering_host_resumes_a_merge() {
     for copied in [0, 1, 7, 20] {
         on_volume(512 * MIB, async |env, _| {
-            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+            let a = mount(env, "a").await;
+            let b = mount(env, "b").await;
             let scenario = async {
                 let (d, expected) = mixed(&a, 40).await;
                 a.disks.delete_snapshot(d, b"s").await.expect("delete_snapshot");

@@ -71,7 +71,8 @@ fn snapshots_of_several_disks_are_crash_consistent() {
 #[test]
 fn a_multi_disk_snapshot_is_all_or_nothing() {
     on_shared_volume(512 * MIB, async |_, _, a, b| {
-        let (d, e) = (disk(a, "d", MIB).await, disk(b, "e", MIB).await);
+        let d = disk(a, "d", MIB).await;
+        let e = disk(b, "e", MIB).await;
         b.disks.snapshot(e, b"s").await.expect("snapshot");
         let refused = a.disks.snapshot_all(&[(d, b"s"), (e, b"s")]).await.expect_err("one exists");
         assert_eq!(refused.kind, Kind::Exists);

@@ -88,7 +88,8 @@ fn opener_entries_are_hidden_from_applications() {
 #[test]
 fn a_host_that_was_recovered_has_nothing_open() {
     on_volume(256 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;

@@ -244,7 +244,8 @@ fn the_ring_is_not_overwritten_before_the_tail_is_durable() {
 #[test]
 fn protected_blocks_are_durable_before_a_lock_is_released() {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let id = served(&[&a, &b], async {
             let id = a.dirs.create(a.root(), b"f", file()).await.expect("create").id;
             a.data.write(id, 0, pattern(5000, 1)).await.expect("write");

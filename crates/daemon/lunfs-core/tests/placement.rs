@@ -45,7 +45,9 @@ fn waiting(all: &[Workload], machines: &[Machine]) -> Vec<Workload> {
 /// Lets all hosts take their turns until every VM runs. Returns the requests for locks.
 fn settle(machines: &mut [Machine], all: &[Workload]) -> usize {
     let mut locks: BTreeMap<String, Record> = BTreeMap::new();
-    let (mut history, mut requests, mut rng) = (vec![machines.to_vec()], 0, Rng::with_seed(2));
+    let mut history = vec![machines.to_vec()];
+    let mut requests = 0;
+    let mut rng = Rng::with_seed(2);
     let mut first_seen = BTreeMap::new();
     for tick in 0..40_u32 {
         for host in 0..machines.len() {

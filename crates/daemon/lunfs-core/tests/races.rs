@@ -45,7 +45,8 @@ fn two_tasks_do_not_both_initialise_the_same_groups() {
                 }
             });
             let late = a.dirs.create(a.root(), b"late", file()).await.expect("create").id;
-            let (ar, er) = (&a, env);
+            let ar = &a;
+            let er = env;
             let ninth = async {
                 er.clock.sleep_until(lunfs_core::env::Instant(1_275_000_000)).await;
                 ar.data.write(late, 0, pattern(1 << 20, 9)).await.expect("write");
@@ -219,7 +220,8 @@ fn orphans_of_two_dead_hosts_are_freed_once() {
 #[test]
 fn recovering_a_joiner_does_not_adopt_a_live_hosts_orphans() {
     on_volume(512 << 20, async |env, lun| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let heartbeat_of = |v: &Volume| {
             let bytes = lun.get(HEARTBEAT_START.plus(v.slot().0.into()).offset(), SECTOR);
             Heartbeat::decode(&bytes, v.superblock().volume, v.slot()).expect("decode")

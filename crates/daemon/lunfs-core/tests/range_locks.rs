@@ -192,7 +192,8 @@ fn a_write_lock_excludes_all_processes_of_both_hosts() {
 #[test]
 fn recovery_releases_the_locks_of_a_dead_host() {
     on_volume(256 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
@@ -221,7 +222,8 @@ fn recovery_releases_the_locks_of_a_dead_host() {
 #[test]
 fn a_waiter_gets_the_lock_when_its_holder_dies() {
     on_volume(256 << 20, async |env, _| {
-        let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+        let a = mount(env, "a").await;
+        let b = mount(env, "b").await;
         let mut serve_b = Box::pin(b.serve());
         let f = while_serving(join(a.serve(), &mut serve_b), async {
             let f = new_file(&a).await;
@@ -432,7 +434,8 @@ fn a_full_volume_refuses_locks_that_need_space() {
         let files = named.iter().cycle().enumerate();
         let mut len = 60_000;
         for (i, file) in files {
-            let (name, value) = (format!("user.{i}"), pattern(len, 1));
+            let name = format!("user.{i}");
+            let value = pattern(len, 1);
             match a.files.set_xattr(*file, name.as_bytes(), &value, XattrMode::Any).await {
                 Err(e) if e.kind == Kind::NoSpace && len < 2000 => break,
                 Err(e) if e.kind == Kind::NoSpace => len = 1500,

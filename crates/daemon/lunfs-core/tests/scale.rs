@@ -26,7 +26,8 @@ fn many_files_are_deleted_with_few_flushes() {
             a.dirs.create(a.root(), &name(i), file()).await.expect("create");
         }
         a.data.fsync(a.root()).await.expect("fsync");
-        let (before, free) = (lun.stats().flushes, a.store.space().await.expect("space").free);
+        let before = lun.stats().flushes;
+        let free = a.store.space().await.expect("space").free;
         for i in 0..COUNT {
             a.dirs.unlink(a.root(), &name(i)).await.expect("unlink");
         }

@@ -154,8 +154,10 @@ fn a_directory_move_waits_for_the_dead_holder_of_the_rename_lock() {
 #[test]
 fn a_host_that_resumes_while_its_takeover_is_queued_is_not_fenced() {
     on_volume(DEFAULT_SIZE, async |env, lun| {
-        let (mut silent, mut a) = (mount_host(env, "silent").await, mount_host(env, "a").await);
-        let (v, dead) = (&silent.volume, mount(env, "dead").await);
+        let mut silent = mount_host(env, "silent").await;
+        let mut a = mount_host(env, "a").await;
+        let v = &silent.volume;
+        let dead = mount(env, "dead").await;
         let created = while_serving(&mut silent.serve, v.dirs.create(v.root(), b"f", file())).await;
         let at = v.superblock().geometry().slot_offset(dead.slot());
         lun.once(Fault::Hold, move |request| request.op != Op::Read && request.at == at);

@@ -340,7 +340,8 @@ fn a_disk_that_is_deleted_during_its_fill_is_freed() {
 fn a_volume_that_older_hosts_may_mount_gets_no_incomplete_layer() {
     on_lun(256 * MIB, async |env, _| {
         mkfs_as(env, false).await;
-        let (remote, v) = (Remote::new(env, contents()), mount(env, "a").await);
+        let remote = Remote::new(env, contents());
+        let v = mount(env, "a").await;
         let made = then_unmount(&v, remote.create(&v, SourceMode::Filling, Vec::new())).await;
         assert_eq!(made.map_err(|e| e.kind), Err(Kind::Unsupported));
     });
@@ -351,7 +352,8 @@ fn a_volume_that_older_hosts_may_mount_gets_no_incomplete_layer() {
 fn after_a_crash_at_any_write_the_disk_is_whole_and_a_released_source_is_not_needed() {
     for crash_at in 0.. {
         let has_crashed = on_volume(256 * MIB, async |env, lun| {
-            let (remote, a) = (Remote::new(env, contents()), mount(env, "a").await);
+            let remote = Remote::new(env, contents());
+            let a = mount(env, "a").await;
             remote.is_held.set(false);
             let writes = Rc::new(Cell::new(0));
             let work = async {

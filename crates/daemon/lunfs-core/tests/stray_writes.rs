@@ -77,7 +77,8 @@ fn a_failed_heartbeat_write_self_fences() {
 fn a_failed_ring_self_fences_only_if_its_unit_holds_a_heartbeat() {
     for (fault, stops) in [(Fault::Stray, false), (Fault::StrayUnit, true)] {
         on_volume(DEFAULT_SIZE, async |env, lun| {
-            let (a, b) = (mount(env, "a").await, mount(env, "b").await);
+            let a = mount(env, "a").await;
+            let b = mount(env, "b").await;
             while_serving(a.serve(), async {
                 a.dirs.create(a.root(), b"f", file()).await.expect("has the lock of the root");
                 lun.set_rule(move |request| {

@@ -52,7 +52,8 @@ async fn pieces(v: &Volume, disk: FileId) -> usize {
 #[test]
 fn scattered_writes_take_at_most_four_times_their_size() {
     above_snapshot(true, async |v, d, expected| {
-        let (mut rng, mut written) = (Rng::with_seed(1), std::collections::BTreeSet::new());
+        let mut rng = Rng::with_seed(1);
+        let mut written = std::collections::BTreeSet::new();
         for round in 1..=30 {
             for _ in 0..100 {
                 let block = rng.u64(..BLOCKS);
@@ -80,7 +81,8 @@ fn small_sequential_writes_stay_contiguous() {
 #[test]
 fn deleting_the_snapshot_makes_the_disk_contiguous_again() {
     on_shared_volume(96 * MIB, async |env, _, v, _| {
-        let (d, mut expected) = (disk(v, "d", SIZE).await, pattern(SIZE as usize, 1));
+        let d = disk(v, "d", SIZE).await;
+        let mut expected = pattern(SIZE as usize, 1);
         put(v, d, 0, &expected).await;
         let before = pieces(v, d).await;
         v.disks.snapshot(d, b"s").await.expect("snapshot");

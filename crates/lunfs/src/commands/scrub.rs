@@ -85,7 +85,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     if let Some(age) = options.monitor {
         for mount in found.iter().filter(|mount| !mount.is_read_only()) {
-            let (subject, own) = (lunfs_expected::scrub(), || Some(mount.clone()));
+            let subject = lunfs_expected::scrub();
+            let own = || Some(mount.clone());
             lunfs_expected::warn(Expectations::of_volume(mount).expect(
                 &subject,
                 Limit::Given(age),

@@ -323,7 +323,8 @@ mod tests {
             bitmap.set_run(start as u32, len as u32, used);
             model[start..start + len].fill(used);
 
-            let (len, from) = (1 + random.usize(..100), random.usize(..1024));
+            let len = 1 + random.usize(..100);
+            let from = random.usize(..1024);
             let expected = (from..=1024 - len.min(1024 - from))
                 .find(|at| model.get(*at..at + len).is_some_and(|run| !run.contains(&true)));
             let found = bitmap.find_run(len as u32, from as u32);

@@ -145,7 +145,8 @@ pub fn new_drives(vm: &Vm, storage: &str) -> Vec<(String, String)> {
 fn sectors(out: &mut Written, vm: &Vm, hardware: &Hardware) {
     let mut arguments = Vec::new();
     for (disk, port) in vm.disks.iter().zip(&hardware.disks) {
-        let (Sectors { logical, physical }, id) = (disk.sectors, key(*port));
+        let Sectors { logical, physical } = disk.sectors;
+        let id = key(*port);
         if disk.sectors != Sectors::default() {
             arguments.push(format!("-set device.{id}.logical_block_size={logical}"));
             arguments.push(format!("-set device.{id}.physical_block_size={physical}"));

@@ -78,7 +78,8 @@ fn a_misread_of_a_lock_that_is_marked_deleted_leaks_nothing() {
             let id = preallocated(host, "f", 2).await;
             unlink_while_open(host, id, "f").await;
             host.sync().await.expect("sync");
-            let (image, lun) = (image.clone(), fx.lun.path());
+            let image = image.clone();
+            let lun = fx.lun.path();
             let volume = host.superblock().volume;
             fx.lun.set_rule(move |_| {
                 let lock = Lock::decode(&lun.get(id.addr.offset(), SECTOR), volume, id.addr);

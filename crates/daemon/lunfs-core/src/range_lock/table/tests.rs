@@ -132,7 +132,8 @@ fn random_operations_match_the_per_byte_model() {
     for _ in 0..400 {
         let (mut table, mut model) = (RangeLocks::default(), Model::default());
         for _ in 0..80 {
-            let (a, b) = (random.u64(..BYTES as u64), random.u64(..BYTES as u64));
+            let a = random.u64(..BYTES as u64);
+            let b = random.u64(..BYTES as u64);
             let end = |byte: u64| if byte == BYTES as u64 - 1 { LOCK_LAST } else { byte };
             let mode = if random.u64(..2) == 0 { RangeMode::Read } else { RangeMode::Write };
             let owner = lock_owner(random.u32(..2), random.u64(..3));

@@ -840,7 +840,8 @@ fn damage(store: &mut MemoryStore, at: u64, other: u64, random: &mut Rng) {
     let donor = store.nodes[&other].clone();
     let node = Rc::make_mut(store.nodes.get_mut(&at).unwrap());
     let count = node.entries.len().max(1);
-    let (a, b) = (random.usize(..count), random.usize(..count));
+    let a = random.usize(..count);
+    let b = random.usize(..count);
     match random.usize(..9) {
         0 => node.level = u16::try_from(random.usize(..14)).unwrap(),
         1 => node.entries.clear(),

@@ -359,7 +359,8 @@ fn each_request_completes_once_across_daemon_crashes() {
             let Some(head) = (count > 0).then(|| rng.u64(..count) as usize) else { continue };
             let head = *in_flight.iter().nth(head).unwrap();
             // Crash after a random number of completion steps.
-            let (steps, before) = (rng.u64(..8), ring.next_used());
+            let steps = rng.u64(..8);
+            let before = ring.next_used();
             if steps > 0 {
                 log.begin_completion(head);
             }

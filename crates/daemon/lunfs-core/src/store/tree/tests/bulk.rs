@@ -5,10 +5,12 @@ use super::*;
 #[test]
 fn many_entries_are_inserted_at_once_anywhere_and_removed_by_leaves() {
     for seed in 0..8 {
-        let (mut random, mut fx) = (Rng::with_seed(seed), Fixture::new(2000));
+        let mut random = Rng::with_seed(seed);
+        let mut fx = Fixture::new(2000);
         for _ in 0..40 {
             // Ranges overlap each other, or have other keys in between.
-            let (first, step) = (random.usize(..60_000), 1 + random.usize(..3));
+            let first = random.usize(..60_000);
+            let step = 1 + random.usize(..3);
             let keys = (first..).step_by(step).take(random.usize(..2000));
             let entries: Vec<Entry> =
                 keys.map(|key| (own(key.to_be_bytes()), random_bytes(&mut random, 16))).collect();
