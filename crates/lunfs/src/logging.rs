@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -50,7 +51,7 @@ fn make_log_dir() -> std::io::Result<()> {
 pub fn open(path: &Path, keep: Keep) -> Result<LogFile> {
     let what = || format!("cannot log to {}; give another path with --log", path.display());
     if let Some(dir) = path.parent().filter(|dir| !dir.is_dir()) {
-        bail!("{}: there is no directory {}", what(), dir.display());
+        refuse!(NotFound, "{}: there is no directory {}", what(), dir.display());
     }
     LogFile::open(path, keep).with_context(what)
 }

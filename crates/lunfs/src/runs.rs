@@ -4,10 +4,11 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use lunfs_api::record;
 use lunfs_api::record::Record;
 use lunfs_api::reply::{Page, Run};
+use lunfs_client::failure::refuse;
 use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 
@@ -63,7 +64,8 @@ impl<R: Run + Default + Serialize, O: Record> RunList<'_, R, O> {
             let Some(next) = page.next else { break };
             page = fetch(next)?;
             if page.snapshots != snapshots {
-                bail!(
+                refuse!(
+                    Failed,
                     "{}: a snapshot was replaced during the listing; discard the output and try \
                      again",
                     disk.display()

@@ -78,3 +78,29 @@ fn full_storage_is_reported_and_loses_nothing() {
     assert!(mounted.status.success(), "{}", stderr_of(&mounted));
     assert!(fixture.lunfs(&["unmount", "a"]).status.success());
 }
+
+/// A script had to parse the message of each refusal that no daemon had sent.
+#[test_needs(fuse)]
+fn the_refusals_of_a_command_have_a_kind() {
+    let fixture = Fixture::new("kinds");
+    let _a = fixture.mount("a");
+    crate::lines::ok(
+        &fixture,
+        "lunfs disk create a/d --size 2M; lunfs disk create a/odd --size 1K",
+    );
+    for (line, kind) in [
+        ("disk create a/big --size 1T --provision thick", "no_space"),
+        ("disk resize a/d 1M", "invalid"),
+        ("disk info volume.img", "invalid"),
+        ("disk share --anchor a/odd", "invalid"),
+        ("pool drain a", "invalid"),
+        ("job info 12345678", "not_found"),
+        ("expect remove backup a/d", "not_found"),
+    ] {
+        crate::lines::refused(
+            &fixture,
+            &format!("lunfs {line} --json"),
+            &format!(r#""kind":"{kind}""#),
+        );
+    }
+}

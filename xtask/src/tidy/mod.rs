@@ -11,6 +11,7 @@ mod events;
 mod layers;
 mod owners;
 mod parameters;
+mod refusals;
 mod skips;
 mod sources;
 mod terms;
@@ -66,6 +67,7 @@ const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
     sources::stale_exceptions,
     parameters::check,
     tuples::check,
+    refusals::check,
     skips::check,
     documents::check,
     events::check,

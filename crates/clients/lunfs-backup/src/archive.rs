@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{TransferStep, Version};
 use lunfs_api::{ErrorKind, request};
@@ -19,7 +19,7 @@ use lunfs_cli::backup::Archive;
 use lunfs_cli::backup::output::{Archived, Examined};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, is_absent, is_refused_by};
+use lunfs_client::failure::{failure_of, is_absent, is_refused_by, require};
 use lunfs_disks::backing::{self, Change};
 use lunfs_disks::list;
 use lunfs_mover::job::{Disks, Job};
@@ -54,8 +54,9 @@ fn disks(options: &Archive) -> Result<Vec<Disk>> {
             }
             Target::Directory(dir) => {
                 let (names, is_complete) = list::to_back_up(&dir)?;
-                ensure!(
+                require!(
                     is_complete,
+                    Failed,
                     "not all disks of {} can be listed; nothing was done",
                     path.display()
                 );
@@ -104,8 +105,9 @@ fn is_in_repository(file: &Path) -> Result<bool> {
 fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
     let Err(error) = disk.check(Operation::Archive) else {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
-        ensure!(
+        require!(
             features.iter().any(|feature| feature == "subextents"),
+            Unsupported,
             "run `lunfs upgrade` first"
         );
         return match backing::ensure_unneeded(disk, Change::Removal) {
@@ -137,14 +139,16 @@ fn space_of(disk: &Disk) -> Result<u64> {
 pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
     let disks = disks(options)?;
     let repository = &settings.open()?;
-    ensure!(
+    require!(
         variables::is_configured(repository),
+        Invalid,
         "a recall must find {} at any time; nothing was done: {}",
         repository.shown,
         variables::advice()
     );
-    ensure!(
+    require!(
         !shares_volume(&repository.shown, &disks)?,
+        Invalid,
         "{} is on the volume itself, so nothing would be freed; nothing was done",
         repository.shown
     );
@@ -154,7 +158,12 @@ pub fn run(settings: &Settings, options: &Archive) -> Result<()> {
         watch::one(settings, repository, false);
     }
     let failed = all.iter().filter(|done| done.error.is_some()).count();
-    ensure!(failed == 0, "{failed} of {} disks were not archived, and keep their data", all.len());
+    require!(
+        failed == 0,
+        Failed,
+        "{failed} of {} disks were not archived, and keep their data",
+        all.len()
+    );
     Ok(())
 }
 
@@ -205,7 +214,12 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
     let read = versions.into_iter().find(|version| id_of(&lineage, version) == stored.version);
     let Version { name: snapshot, size, .. } =
         read.context("the snapshot of its backup is gone")?;
-    ensure!(layout.node.size == size, "its backup has {} of {size} bytes", layout.node.size);
+    require!(
+        layout.node.size == size,
+        Failed,
+        "its backup has {} of {size} bytes",
+        layout.node.size
+    );
     let is_older = |old: &Version| old.name.starts_with(BACKED_UP) && old.name != snapshot;
     disk.delete_snapshots(is_older)?;
     let source = pins.add(backup, &stored, disk)?;

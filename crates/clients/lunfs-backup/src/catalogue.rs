@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use jiff::{SignedDuration, Timestamp};
 use lunfs_api::ErrorKind;
 use lunfs_cli::backup::output::Named;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{refuse, refused, require};
 use lunfs_mover::plan::digest;
 use lunfs_paths::series::{Identity, Known};
 use lunfs_restic::backend::Kind;
@@ -343,8 +343,9 @@ impl Catalogue {
                 continue;
             }
             // Its retention would remove the backups of the other disk.
-            ensure!(
+            require!(
                 own_last.is_empty() || is_of_disk(own_last[0])?,
+                Invalid,
                 "that path now leads to the disk that is backed up as {}, and its own backups are \
                  of another disk; nothing was done: give the path that the wanted disk has now",
                 last.name
@@ -424,7 +425,8 @@ impl Catalogue {
         let newest = self.of(name, None)[0];
         if newest.id != last.id && newest.name != last.name && newest.identity.is_some() {
             let (other, id) = (&newest.name, newest.id.short());
-            bail!(
+            refuse!(
+                Invalid,
                 "the later backup {id} of {other} may be of another disk with that name: give its \
                  ID, or {} for the last one of {name}",
                 last.id.short()
@@ -449,7 +451,11 @@ impl Catalogue {
             (last.is_archive() && larger.is_some(), "the last one has only an archived disk"),
         ];
         if let Some((_, why)) = doubts.into_iter().find(|(holds, _)| *holds) {
-            bail!("{why}: give an ID from `lunfs backup list {name}`, such as {}", last.id.short());
+            refuse!(
+                Invalid,
+                "{why}: give an ID from `lunfs backup list {name}`, such as {}",
+                last.id.short()
+            );
         }
         if let Some(larger) = larger {
             errln!("the earlier backup {} has more disks", larger.id.short());

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use jiff::Timestamp;
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
@@ -19,7 +19,7 @@ use lunfs_cli::backup::Create;
 use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{is_reply, require};
 use lunfs_expected::{Expectations, Limit, Outcome};
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{BACKED_UP, digest, id_of};
@@ -108,8 +108,9 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     let good = Vec::from_iter(made.iter().filter_map(|made| made.id));
     let forgotten = options.prune.then(|| retention::after(settings, &good));
     let failed = made.iter().filter(|made| made.row.error.is_some()).count();
-    ensure!(
+    require!(
         failed == 0,
+        Failed,
         "{failed} of {} backups have failed; all earlier ones are intact",
         made.len()
     );
@@ -406,7 +407,11 @@ impl Making<'_> {
     ) -> Result<(Stored, Layout)> {
         let (reader, size) = (&from.reader, version.size);
         let (disk, lineage) = (&reader.disk, reader.disk.ensure_lineage()?);
-        ensure!(reader.needed_files()?.is_empty(), "it is an image with a backing or data file");
+        require!(
+            reader.needed_files()?.is_empty(),
+            Unsupported,
+            "it is an image with a backing or data file"
+        );
         let chunk = chunk_for(size)?;
         let (index, writer) = (self.index, &self.writer);
         let chunks = Chunks { from, size, chunk, index, writer, pace: &self.job.pace };

@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::transfer::TransferStep;
 use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup};
 use lunfs_cli::backup::{List, Verify};
 use lunfs_cli::transfer::Rate;
+use lunfs_client::failure::require;
 use lunfs_mover::job::StepProgress;
 use lunfs_mover::pipeline;
 use lunfs_restic::format::BlobKind;
@@ -47,7 +48,7 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
         };
         outln!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), backup.disks().count());
     }
-    ensure!(catalogue.unread == 0, "the list is incomplete");
+    require!(catalogue.unread == 0, Failed, "the list is incomplete");
     Ok(())
 }
 
@@ -99,13 +100,17 @@ pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
         }
         settings.print(&Verified { backups: rows }, "");
         let failed = failed.len() + catalogue.unread;
-        ensure!(failed == 0, "{failed} backups are damaged; `restore --keep-going` saves the rest");
-        ensure!(!wanted.is_empty(), "{} has no backups", repository.shown);
+        require!(
+            failed == 0,
+            Corrupt,
+            "{failed} backups are damaged; `restore --keep-going` saves the rest"
+        );
+        require!(!wanted.is_empty(), NotFound, "{} has no backups", repository.shown);
         Ok(())
     });
     let is_safe = !options.backups.is_empty() || watch::one(settings, repository, options.no_lock);
     verified?;
-    ensure!(is_safe, "a disk needs a backup that is lost, or in danger");
+    require!(is_safe, Failed, "a disk needs a backup that is lost, or in danger");
     Ok(())
 }
 

@@ -48,11 +48,12 @@ mod watch;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::backup::output::Initialised;
 use lunfs_cli::backup::{Arguments, Command};
 use lunfs_cli::program;
+use lunfs_client::failure::require;
 use lunfs_terminal::out;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -84,7 +85,7 @@ fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
         return Ok(code);
     }
     run(&Settings::new(common), &command)?;
-    ensure!(!out::has_failed(), "the work is done, but its output is incomplete");
+    require!(!out::has_failed(), Failed, "the work is done, but its output is incomplete");
     Ok(ExitCode::SUCCESS)
 }
 

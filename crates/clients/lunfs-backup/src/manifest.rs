@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt as _;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::transfer::Traits;
+use lunfs_client::failure::require;
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -231,7 +232,9 @@ impl Contents<'_> {
     pub fn file(self, path: &str, hash: Option<&Id>) -> Result<Vec<u8>> {
         let bytes = self.index.contents(&self.node(path)?)?;
         let is_whole = hash.map_or(!bytes.is_empty(), |hash| *hash == Id::of(&bytes));
-        ensure!(is_whole, Damage(format!("restic has cut lost parts out of {path}")));
+        if !is_whole {
+            return Err(Damage(format!("restic has cut lost parts out of {path}")).into());
+        }
         Ok(bytes)
     }
 
@@ -239,7 +242,11 @@ impl Contents<'_> {
     pub fn manifest(self) -> Result<Manifest> {
         let parsed = serde_json::from_slice::<Manifest>(&self.file(MANIFEST, None)?);
         let manifest = parsed.with_context(|| Damage(format!("{MANIFEST} is damaged")))?;
-        ensure!(manifest.version == 1, "this backup needs a later version of lunfs, or restic");
+        require!(
+            manifest.version == 1,
+            Unsupported,
+            "this backup needs a later version of lunfs, or restic"
+        );
         Ok(manifest)
     }
 
@@ -274,7 +281,7 @@ impl Contents<'_> {
 
     fn listed(self, path: &str, chunk: u64) -> Result<Layout> {
         let node = self.node(path)?;
-        ensure!(CHUNKS.contains(&chunk), "{path} has chunks of an unknown size");
+        require!(CHUNKS.contains(&chunk), Unsupported, "{path} has chunks of an unknown size");
         let mut ids = node.content.clone().unwrap_or_default();
         let parts = chunk as usize / SPARSE;
         if ids.len() as u64 != node.size.div_ceil(chunk) {
@@ -288,7 +295,9 @@ impl Contents<'_> {
 
 fn counted(layout: Layout) -> Result<Layout> {
     let is_right = layout.ids.len() as u64 == layout.node.size.div_ceil(layout.chunk);
-    ensure!(is_right, Damage("it was not stored by lunfs: use restic".into()));
+    if !is_right {
+        return Err(Damage("it was not stored by lunfs: use restic".into()).into());
+    }
     Ok(layout)
 }
 

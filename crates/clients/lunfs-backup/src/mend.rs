@@ -7,11 +7,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_cli::backup::Mend;
 use lunfs_cli::backup::output::{Mended, MendedRange};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::reader::{Damage, Hold};
 use lunfs_mover::scrub::{EXTENT, Scrub, Snapshot, has_losses, ranges_of, sum_of};
@@ -72,8 +73,9 @@ fn report(settings: &Settings, disk: &Disk, ranges: Vec<MendedRange>) -> Result<
     let is_complete = ranges.iter().all(|range| range.backup.is_some());
     let text = if ranges.is_empty() { "no scrub has found damage there" } else { "" };
     settings.print(&Mended { ranges }, text);
-    ensure!(
+    require!(
         is_complete,
+        Invalid,
         "no backup is known to have the right data of some ranges. Name one with --from and \
          --range, and add --force if it differs from the checksums"
     );
@@ -121,7 +123,11 @@ impl Mending<'_> {
         layout.ensure_whole()?;
         let end = size.min(layout.node.size);
         let fits = self.options.range.iter().all(|range| range.end <= end);
-        ensure!(fits, "the disk or its backup ends at {end}, within a range; nothing was done");
+        require!(
+            fits,
+            Invalid,
+            "the disk or its backup ends at {end}, within a range; nothing was done"
+        );
         Ok(layout)
     }
 
@@ -185,10 +191,11 @@ impl Mending<'_> {
         }
         // Zeroing a range that no layer has leaves no entry, so the mend would undo it.
         let written = self.disk.open(OFlags::PATH)?.metadata()?.mtime().cast_unsigned();
-        ensure!(
+        require!(
             self.options.force
                 || !has_losses(self.disk)?
                 || self.scrub.repaired_ms.is_none_or(|ms| written <= ms / 1000),
+            Invalid,
             "{} was written since the repair, and ranges that its guest has zeroed would get their \
              old data back; nothing was done. Restore the disk, or add --force and check its file \
              systems",
@@ -247,7 +254,8 @@ impl Mending<'_> {
                 data[within].copy_from_slice(&self.read(&layout, part)?);
             }
             if !self.options.force && sum.is_some_and(|sum| sum != sum_of(&data)) {
-                bail!(
+                refuse!(
+                    Invalid,
                     "at {at}, the backup differs from the checksum of {}; nothing from there on \
                      was changed. If the checksum was made after the damage, add --force",
                     snapshot.shown()

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_cli::backup::Restore;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{refusal, refuse, require};
 use lunfs_restic::id::{Id, random};
 use lunfs_terminal::out::errln;
 use lunfs_vm::proxmox::config::{Config, VmCopy};
@@ -54,8 +53,9 @@ impl<'a> RestoredVm<'a> {
         let found = definition.and_then(|definition| Some((definition, definition.vmid?, text?)));
         let is_wanted = options.to.is_none() && options.file.is_empty() && proxmox::is_node();
         let Some((definition, old_vmid, text)) = found.filter(|_| is_wanted) else {
-            ensure!(
+            require!(
                 options.vmid.is_none() && options.storage.is_none(),
+                Invalid,
                 "--vmid and --storage need the backup of a VM of Proxmox VE, and a node of it"
             );
             return Ok(None);
@@ -67,7 +67,8 @@ impl<'a> RestoredVm<'a> {
         let mut disks = BTreeMap::new();
         for drive in config.disks() {
             let storage = options.storage.as_deref().or(drive.storage()).or(first);
-            let storage = storage.context("its disks were on no storage: give --storage")?;
+            let storage = storage
+                .ok_or_else(|| refusal!(Invalid, "its disks were on no storage: give --storage"))?;
             let volume = format!("{storage}:{vmid}/{}", names[drive.key]);
             let path = storages.iter().find_map(|storage| storage.file_of(&volume));
             let why = || format!("{storage} is no storage on a lunfs volume; --storage names one");
@@ -117,7 +118,7 @@ impl<'a> RestoredVm<'a> {
                  which restores the VM beside that one"
             ),
         };
-        bail!(refused(ErrorKind::Exists, why))
+        refuse!(Exists, "{why}")
     }
 
     /// The VM with those disks that the restore creates.

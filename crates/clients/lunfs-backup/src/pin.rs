@@ -9,10 +9,11 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, Finding};
 use lunfs_api::source::{Description, Origin, StoredDisk};
 use lunfs_client::disk::{Disk, volume_of};
+use lunfs_client::failure::{refusal, require};
 use lunfs_mover::instant;
 use lunfs_restic::backend::Kind;
 use lunfs_restic::format::Snapshot;
@@ -59,7 +60,9 @@ pub fn with_repository(
             Err(why) => drop(first.get_or_insert(why)),
         }
     }
-    Err(first.unwrap_or_else(|| anyhow!("this machine does not know the repository: {}", advice())))
+    Err(first.unwrap_or_else(|| {
+        refusal!(Failed, "this machine does not know the repository: {}", advice())
+    }))
 }
 
 /// Makes sources of the disks in one backup.
@@ -116,7 +119,11 @@ impl Pins<'_> {
 
 /// Removes the pin of a source, and the settings that were left for it.
 pub fn remove(repository: &Repository, stored: &StoredDisk) -> Result<()> {
-    ensure!(repository.config.id == id(&stored.repository)?, "its repository was not found");
+    require!(
+        repository.config.id == id(&stored.repository)?,
+        NotFound,
+        "its repository was not found"
+    );
     let settings = settings_file(stored)?;
     let catalogue = Catalogue::load(repository)?;
     let removed = pins_of(&catalogue, stored).into_iter().try_for_each(|pin| {
@@ -161,7 +168,7 @@ fn save(repository: &Repository, lock: &Held<'_>, pin: &Snapshot) -> Result<Id> 
 pub fn renew(index: &Index<'_>, lock: &Held<'_>, stored: &StoredDisk, disk: &Disk) -> Result<()> {
     let tree = id(&stored.tree)?;
     let contents = Contents { index, tree, follows_repair: false };
-    ensure!(index.lists_all(tree)?, "parts of its backup are gone");
+    require!(index.lists_all(tree)?, Corrupt, "parts of its backup are gone");
     let (manifest, time) = (contents.manifest()?, contents.node(MANIFEST)?.mtime);
     let vm = manifest.domain.or(manifest.vmid.map(lunfs_vm::proxmox::name_of));
     let name = vm.or(manifest.disks.into_iter().next().map(|first| first.path));

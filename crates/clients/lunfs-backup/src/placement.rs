@@ -6,8 +6,9 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
 use lunfs_sys::text::{decode, encode};
@@ -49,7 +50,7 @@ pub fn selected<'m>(manifest: &'m Manifest, files: &[PathBuf]) -> Result<Vec<&'m
     };
     for file in files {
         let is_there = manifest.disks.iter().any(|disk| is_named(disk, file));
-        ensure!(is_there, "the backup has no {}", encode(file));
+        require!(is_there, NotFound, "the backup has no {}", encode(file));
     }
     let is_wanted =
         |disk: &&Stored| files.is_empty() || files.iter().any(|file| is_named(disk, file));
@@ -206,7 +207,11 @@ pub fn install_tpm(definition: &Definition, copy: &str) -> Result<()> {
 pub fn write_new(path: &str, bytes: &[u8]) -> Result<()> {
     // Usually no member has the name. Whatever the error, no file is overwritten.
     let real = series::real(decode(path).as_ref()).map_or_else(|_| path.into(), encode);
-    ensure!(real == path, "{real} exists in its pool: move it away, and repeat the command");
+    require!(
+        real == path,
+        Exists,
+        "{real} exists in its pool: move it away, and repeat the command"
+    );
     let mut options = fs::File::options();
     options.read(true).append(true).create(true).mode(0o600);
     let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();

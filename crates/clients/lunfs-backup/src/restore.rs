@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Description, Origin, Properties, SourceState, StoredDisk};
 use lunfs_api::transfer::{Peer, Role, RoleKind, Traits, TransferStep, Version};
@@ -15,6 +15,7 @@ use lunfs_cli::backup::{Mount, Restore as Options};
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_format::xattr::LINEAGE_XATTR;
 use lunfs_mover::instant;
 use lunfs_mover::job::{Disks, Job};
@@ -179,7 +180,9 @@ impl Restore<'_> {
         text.push_str(&next);
         settings
             .print(&Restored { id: id.to_string(), disks, definition, lost: lost.clone() }, &text);
-        ensure!(lost.is_empty(), Damage(format!("{} parts are lost or in doubt", lost.len())));
+        if !lost.is_empty() {
+            return Err(Damage(format!("{} parts are lost or in doubt", lost.len())).into());
+        }
         Ok(())
     }
 
@@ -293,7 +296,7 @@ impl Restore<'_> {
         for Destination { stored, new, .. } in targets {
             let is_own =
                 self.is_complete(stored, new, false)? || self.is_complete(stored, new, true)?;
-            ensure!(is_own, "{} was replaced or promoted during its restore", new.shown());
+            require!(is_own, Failed, "{} was replaced or promoted during its restore", new.shown());
             new.delete_snapshots(|_| true)?;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
             new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
@@ -437,7 +440,11 @@ impl Restore<'_> {
                 let (read, len) =
                     (index.read(BlobKind::Data, id), chunk.min(delta.version.size - at));
                 if let Ok(bytes) = &read {
-                    ensure!(bytes.len() as u64 == len, "a chunk has another size: use restic");
+                    require!(
+                        bytes.len() as u64 == len,
+                        Unsupported,
+                        "a chunk has another size: use restic"
+                    );
                     let write = || pipeline::write_sparse(&to.file, at, bytes);
                     to.room.spend(Piece { at, len, has_data: true }, write)?;
                 }

@@ -10,14 +10,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::backup::Code;
 use lunfs_api::transfer::History;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
 use lunfs_client::background;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::if_found;
+use lunfs_client::failure::{if_found, require};
 use lunfs_mover::scrub;
 use lunfs_paths::resolve;
 use lunfs_pool::Unresolved;
@@ -105,7 +105,7 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
         let said = Vec::from_iter(words.take(80)).join(" ");
         let waits =
             said.contains("already locked") && began.elapsed() < settings.options.retry_lock;
-        ensure!(waits, "`restic {}` has failed: {said}", verb[0]);
+        require!(waits, Failed, "`restic {}` has failed: {said}", verb[0]);
         (began.elapsed() < LOCK_POLL).then(|| errln!("waiting: {said}"));
         std::thread::sleep(LOCK_POLL);
     }
@@ -232,7 +232,11 @@ fn named<'a>(catalogue: &'a Catalogue, key: &str) -> Result<Vec<&'a Backup>> {
         return Ok(below);
     }
     let is_name = !catalogue.of(&catalogue.name(key), None).is_empty();
-    ensure!(is_name, "no backup has the name {key}; `restic forget ID` removes a single one");
+    require!(
+        is_name,
+        NotFound,
+        "no backup has the name {key}; `restic forget ID` removes a single one"
+    );
     Ok(vec![catalogue.find(key)?])
 }
 
@@ -258,20 +262,32 @@ fn remove(
 ) -> Result<()> {
     assert_removable(catalogue, all);
     let ids = Vec::from_iter(all.iter().map(|backup| backup.id.to_string()));
-    ensure!(rustix::process::geteuid().is_root(), "only root can see which backups disks need");
-    ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
+    require!(
+        rustix::process::geteuid().is_root(),
+        Denied,
+        "only root can see which backups disks need"
+    );
+    require!(
+        watch::one(settings, repository, false),
+        Failed,
+        "not all archived disks are known to be safe"
+    );
     // With a new index: the watch may just have found damage.
     let packs = settings.locked(repository, |_| damage::packs(repository))?;
-    ensure!(packs.is_empty(), damage::advice(&packs));
+    require!(packs.is_empty(), Failed, "{}", damage::advice(&packs));
     ids.chunks(IDS_MAX).try_for_each(|ids| restic(settings, &["forget"], ids).map(drop))?;
     // Some versions exit with 0 when a server refuses.
     let left = Catalogue::load(repository)?.backups;
     let is_refused = left.iter().any(|backup| ids.contains(&backup.id.to_string()));
-    ensure!(!is_refused, "the server refuses to delete");
+    require!(!is_refused, Denied, "the server refuses to delete");
     list(settings, all, "is");
     damage::clear_removed(all);
     // The wait for the lock may have been long, and another `forget` may have had it.
-    ensure!(watch::one(settings, repository, false), "not all archived disks are known to be safe");
+    require!(
+        watch::one(settings, repository, false),
+        Failed,
+        "not all archived disks are known to be safe"
+    );
     restic(settings, &["prune"], &[])
         .map(drop)
         .context("`lunfs backup verify --all` names any damaged backup")
@@ -285,7 +301,7 @@ fn apply(
 ) -> Result<Vec<Backup>> {
     let repository = &settings.open()?;
     let catalogue = &Catalogue::load(repository)?;
-    ensure!(catalogue.unread == 0, "a snapshot cannot be read");
+    require!(catalogue.unread == 0, Failed, "a snapshot cannot be read");
     let index = settings.reading(repository, is_dry, |_| damage::index(repository))?;
     let mut all = Vec::new();
     for last in select(catalogue)? {

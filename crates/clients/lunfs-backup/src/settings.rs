@@ -2,8 +2,9 @@
 
 use std::sync::OnceLock;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_cli::backup::Common;
+use lunfs_client::failure::require;
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
 use lunfs_terminal::out::{self, outln};
@@ -64,8 +65,9 @@ impl Settings {
             return Ok(known.clone());
         }
         let is_public = |location: &String| !(location.contains("://") && location.contains('@'));
-        ensure!(
+        require!(
             self.options.repo.iter().all(is_public),
+            Invalid,
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
         );
         let given = [

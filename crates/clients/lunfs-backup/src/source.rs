@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Error, Result, ensure};
+use anyhow::{Error, Result};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::disk::{Disk, volume_of};
+use lunfs_client::failure::require;
 use lunfs_paths::series;
 use lunfs_vm::still::{Held, Hold};
 use lunfs_vm::{File, Vm, manager_of};
@@ -55,8 +56,9 @@ impl Source {
         let found = paths.iter().map(|path| series::find(path)).collect::<Result<_>>()?;
         let source = Source::of_found(found);
         let first = &source.disks[0].mount;
-        ensure!(
+        require!(
             source.disks.iter().all(|disk| disk.mount.device == first.device),
+            Invalid,
             "disks of several mounts have no common instant: use --domain, --vmid or --each"
         );
         Ok(source)
@@ -94,8 +96,9 @@ impl Source {
             return snapshot_all().map(|()| Instant::default());
         };
         let hold = Hold::of(known)?;
-        ensure!(
+        require!(
             drives(&hold.vm) == drives(known) && hold.vm.uuid == known.uuid,
+            Busy,
             "its drives have just changed; repeat the command"
         );
         let (definition, nvram) = vm_files::definition(&hold.vm)?;

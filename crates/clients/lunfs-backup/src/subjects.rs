@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::Selection;
+use lunfs_client::failure::refusal;
 use lunfs_client::location;
 use lunfs_disks::list;
 use lunfs_expected::{Expectations, Limit};
@@ -92,7 +93,7 @@ impl Subject {
         match &self.contents {
             Contents::Disks(disks) => Source::of_disks(disks),
             Contents::Vm(_) => Source::of_vm(&self.name),
-            Contents::Unknown(why) => Err(anyhow!("{why}")),
+            Contents::Unknown(why) => Err(refusal!(Failed, "{why}")),
         }
     }
 

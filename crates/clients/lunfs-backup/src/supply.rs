@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::source::{Description, Origin};
 use lunfs_cli::backup::Supply;
+use lunfs_client::failure::{refuse, require};
 use lunfs_mover::supply::{Daemon, Image};
 use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
@@ -68,8 +69,9 @@ impl Image for Chunks<'_> {
         if chunk.is_empty() {
             *chunk = self.index.read(BlobKind::Data, id)?;
         }
-        ensure!(
+        require!(
             chunk.len() as u64 == self.chunk.min(self.size - (at - from)),
+            Unsupported,
             "a chunk has another size"
         );
         bytes.copy_from_slice(&chunk[from as usize..][..bytes.len()]);
@@ -80,7 +82,7 @@ impl Image for Chunks<'_> {
 /// Serves the source, or releases it.
 pub fn run(options: &Supply) -> Result<()> {
     let source: Description = serde_json::from_str(&options.description)?;
-    let Origin::Backup(stored) = &source.origin else { bail!("it is no backup") };
+    let Origin::Backup(stored) = &source.origin else { refuse!(Failed, "it is no backup") };
     let daemon = Daemon::of(&source)?;
     daemon.conclude(&pin::with_repository(stored, |repository| {
         if options.release {

@@ -8,7 +8,8 @@ use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 use std::{env, fs};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_restic::backend::Access;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -58,7 +59,7 @@ fn output_of(line: &str) -> Result<String> {
     let words = env_file::command(line);
     let mut command = Command::new(words.first().context("it is empty")?);
     let output = command.args(&words[1..]).stderr(Stdio::inherit()).output()?;
-    ensure!(output.status.success(), "{}", output.status);
+    require!(output.status.success(), Failed, "{}", output.status);
     Ok(String::from_utf8(output.stdout).ok().context("it has printed no text")?.trim().into())
 }
 
@@ -107,7 +108,7 @@ impl Variables {
             all.extend(former.map(|former| (FORMER.into(), former)));
         }
         for name in [REPOSITORY, PASSWORD] {
-            ensure!(all.contains_key(name), "set {name} or {name}_FILE, as in {FILE}");
+            require!(all.contains_key(name), Invalid, "set {name} or {name}_FILE, as in {FILE}");
         }
         let location = all.get_mut(REPOSITORY).expect("it is set");
         let is_path = location.split_once(':').is_none_or(|(scheme, _)| scheme.contains('/'));
@@ -126,7 +127,7 @@ impl Variables {
     pub fn connect(&self, open: Open, timeout: Duration) -> Result<Repository> {
         let variable = |name: &str| self.0.get(name).cloned();
         let password = &self.0[PASSWORD];
-        ensure!(!password.is_empty(), "the password is empty");
+        require!(!password.is_empty(), Invalid, "the password is empty");
         let access = Access { variable: &variable, timeout, notify: |line| errln!("{line}") };
         let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
         let is_wrong = |why: &anyhow::Error| why.to_string().starts_with(WRONG_PASSWORD);

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_disks::list::ANCHORED;
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
@@ -53,15 +54,16 @@ fn disk_of(vm: &Vm, drive: &File) -> Result<Option<(Disk, Stored)>> {
     }
     let real = drive.path().and_then(|path| series::real(path.as_ref()).ok());
     if let Some(missing) = real.filter(|real| vm.vmid.is_some() && !real.exists()) {
-        bail!("its drive {key} lacks {}: is that volume mounted?", encode(missing));
+        refuse!(NotFound, "its drive {key} lacks {}: is that volume mounted?", encode(missing));
     }
     let find = || {
         let mut all = vm.files.iter().chain(&vm.pending);
-        ensure!(
+        require!(
             !all.any(|file| file.role == Role::Backing && file.key == *key),
+            Unsupported,
             "it has a backing file"
         );
-        ensure!(belongs_on_volume(drive), "it is on no lunfs volume");
+        require!(belongs_on_volume(drive), Unsupported, "it is on no lunfs volume");
         let (disk, path) = series::find(&drive.find()?)?;
         disk.history()?;
         anyhow::Ok((disk, path))
@@ -96,7 +98,7 @@ pub fn disks(vm: &Vm) -> Result<Vec<(Disk, Stored)>> {
         let new = found.ok().flatten().filter(|(disk, _)| is_new(disk));
         all.extend(new);
     }
-    ensure!(!all.is_empty(), "it has no disk on a lunfs volume");
+    require!(!all.is_empty(), Unsupported, "it has no disk on a lunfs volume");
     Ok(all)
 }
 
@@ -118,7 +120,7 @@ fn read_settled(path: PathBuf) -> Result<Option<(String, Vec<u8>)>> {
             return Ok(Some((encode(&path), last)));
         }
     }
-    bail!("{} keeps changing", encode(&path))
+    refuse!(Failed, "{} keeps changing", encode(&path))
 }
 
 /// The path and the contents of a domain's UEFI variables or TPM. A domain that has never run has

@@ -7,13 +7,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::backup::{Code, FINDINGS, Finding};
 use lunfs_api::request;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_cli::backup::output::Watched;
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call, volume_of};
+use lunfs_client::failure::require;
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::random;
 use lunfs_restic::index::Index;
@@ -87,7 +88,7 @@ impl User {
 
     fn read(&self, index: &Index<'_>) -> Result<()> {
         let layout = pin::layout(index, &self.stored)?;
-        ensure!(self.is_whole(&layout), "restic has cut lost chunks out of it");
+        require!(self.is_whole(&layout), Failed, "restic has cut lost chunks out of it");
         layout.ensure_present(index)?;
         let ids = Vec::from_iter(layout.data().map(|(_, id)| id));
         let mut samples = (0..SAMPLES.min(ids.len())).map(|_| usize::from_le_bytes(random()));
@@ -325,13 +326,18 @@ impl<'a> Watch<'a> {
         let mut attempt = |takes_copy: bool| {
             pin::with_repository(stored, |repository| {
                 let is_original = repository.config.id.to_string() == *id;
-                ensure!(
+                require!(
                     is_original != takes_copy,
+                    Failed,
                     "this machine does not know it: {}",
                     variables::advice()
                 );
                 found = self.examine(repository, id)?;
-                ensure!(is_original || !found.iter().any(Finding::is_critical), "it is no copy");
+                require!(
+                    is_original || !found.iter().any(Finding::is_critical),
+                    Failed,
+                    "it is no copy"
+                );
                 Ok(())
             })
         };
@@ -385,7 +391,7 @@ pub fn one(settings: &Settings, repository: &Repository, no_lock: bool) -> bool 
 
 /// Examines all repositories that this machine or its disks name.
 pub fn run(settings: &Settings) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "run this as root");
+    require!(rustix::process::geteuid().is_root(), Denied, "run this as root");
     let mut watch = Watch::new(settings, false)?;
     let mut ids = BTreeSet::new();
     let firsts = watch.users.iter().filter(|user| ids.insert(user.stored.repository.clone()));
@@ -409,6 +415,6 @@ pub fn run(settings: &Settings) -> Result<()> {
     let text = format!("{disks} disks need a backup; {} findings", findings.len());
     settings.print(&Watched { disks, findings: findings.clone() }, &text);
     let is_bad = |finding: &Finding| finding.is_critical() || finding.code == Code::Unchecked;
-    ensure!(!findings.iter().any(is_bad), "not all disks are known to be safe");
+    require!(!findings.iter().any(is_bad), Failed, "not all disks are known to be safe");
     Ok(())
 }

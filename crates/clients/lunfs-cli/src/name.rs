@@ -6,8 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::builder::{OsStringValueParser, TypedValueParser as _, ValueParser, ValueParserFactory};
+use lunfs_client::failure::refuse;
 use lunfs_format::{Holder, Incarnation, SlotNo};
 
 /// The size of the name fields in heartbeat and superblock.
@@ -16,7 +17,7 @@ const BYTES_MAX: usize = 64;
 /// The name of a host.
 pub fn host(text: &str) -> Result<String> {
     if text.is_empty() {
-        bail!("the host name must not be empty");
+        refuse!(Invalid, "the host name must not be empty");
     }
     label(text)
 }
@@ -24,10 +25,10 @@ pub fn host(text: &str) -> Result<String> {
 /// The label of a volume; it may be empty.
 pub fn label(text: &str) -> Result<String> {
     if text.len() > BYTES_MAX {
-        bail!("it has {} bytes, the maximum is {BYTES_MAX}", text.len());
+        refuse!(Invalid, "it has {} bytes, the maximum is {BYTES_MAX}", text.len());
     }
     if text.chars().any(char::is_control) {
-        bail!("it contains a line break or another control character");
+        refuse!(Invalid, "it contains a line break or another control character");
     }
     Ok(text.to_owned())
 }
@@ -59,11 +60,14 @@ impl DiskAt {
         };
         let (disk, name) = (&bytes[..name_at + at], &bytes[name_at + at + 1..]);
         if disk.len() == name_at {
-            bail!("no disk is named before the @");
+            refuse!(Invalid, "no disk is named before the @");
         }
         let name = std::str::from_utf8(name).context("the snapshot's name is not UTF-8")?;
         if name.chars().any(char::is_control) {
-            bail!("the snapshot's name contains a line break or another control character");
+            refuse!(
+                Invalid,
+                "the snapshot's name contains a line break or another control character"
+            );
         }
         // A trailing `@` selects a disk whose own name contains one: `disk@1@`.
         let snapshot = (!name.is_empty()).then(|| name.to_owned());

@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use lunfs_client::background;
+use lunfs_client::failure::require;
 use lunfs_mover::job::{Options, StepProgress};
 use lunfs_sys::locked;
 use lunfs_terminal::progress::Progress;
@@ -21,9 +22,13 @@ pub struct Rate {
 
 fn bytes_per_second(text: &str) -> Result<u64> {
     let per_second = text.trim().strip_suffix("/s");
-    ensure!(!per_second.is_some_and(|size| size.ends_with('b')), "a rate counts bytes, not bits");
+    require!(
+        !per_second.is_some_and(|size| size.ends_with('b')),
+        Invalid,
+        "a rate counts bytes, not bits"
+    );
     let Size(rate) = per_second.unwrap_or(text).parse()?;
-    ensure!(rate > 0, "it must not be 0");
+    require!(rate > 0, Invalid, "it must not be 0");
     Ok(rate)
 }
 

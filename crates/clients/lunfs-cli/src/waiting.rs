@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::Call;
 use lunfs_api::reply::{Job, JobKind};
@@ -40,7 +40,9 @@ impl Waiting {
     /// several.
     pub fn ensure_plain(&self, json: bool) -> Result<()> {
         let why = "--json and --no-wait need one volume; nothing was done: give a mount point";
-        ensure!(!json && !self.no_wait, CouldNotRun(why.into()));
+        if json || self.no_wait {
+            return Err(CouldNotRun(why.into()).into());
+        }
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::DiskUsage;
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
@@ -24,7 +24,7 @@ use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, refused_by};
+use crate::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, refused_by, require};
 use crate::{control, location};
 
 /// The longest attribute, and list of attributes.
@@ -138,11 +138,13 @@ impl Disk {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let (mount, inside) = control::file_to_change(dir).map_err(|error| {
             match std::path::absolute(path).is_ok_and(|path| location::mounted_at(&path).is_ok()) {
-                true => HostError::new(format!("{} is a mount point, not a disk", encode(path))),
+                true => {
+                    HostError::invalid(format!("{} is a mount point, not a disk", encode(path)))
+                }
                 false => error,
             }
         })?;
-        ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
+        require!(!mount.is_read_only(), ReadOnly, "{} is mounted read-only", encode(&mount.point));
         Ok(Disk { mount, inside, dir: Arc::new(PathHandle::find(dir)?), name })
     }
 
@@ -208,7 +210,7 @@ impl Disk {
     /// Fails if anything has its name.
     pub fn ensure_free(&self) -> Result<()> {
         let why = format!("{} exists; nothing was done: give another name", self.shown());
-        ensure!(!self.exists()?, refused(ErrorKind::Exists, why));
+        require!(!self.exists()?, Exists, "{why}");
         Ok(())
     }
 
@@ -219,7 +221,7 @@ impl Disk {
         let file = file.with_context(|| format!("cannot open {}", self.shown()))?;
         let found = file.metadata()?;
         let is_here = found.is_file() && found.dev() == fs::fstat(&*self.dir)?.st_dev;
-        ensure!(is_here, "{} is no disk of its volume", self.shown());
+        require!(is_here, Invalid, "{} is no disk of its volume", self.shown());
         Ok(file)
     }
 

@@ -1,8 +1,17 @@
 //! The kind of a command's error, for scripts, and its exit code.
+//!
+//! A client makes an error from text only with [`refusal!`], [`refuse!`] or [`require!`], which
+//! need a kind. `Failed` is for work that has gone wrong, not for a request that is declined.
+//!
+//! Callers take some kinds for an answer: `NotFound`, `Busy`, `NoSpace`, `Corrupt` and
+//! `UnknownRequest`. So a function that cannot tell whether something is there, or in use, says
+//! `Failed`.
 
 use std::io;
 
-use lunfs_api::{ErrorKind, Failure};
+pub use lunfs_api::ErrorKind;
+use lunfs_api::Failure;
+use lunfs_rules::Kind;
 use lunfs_rules::disk_state::{Condition, Fact};
 use lunfs_sys::HostError;
 
@@ -35,10 +44,45 @@ pub fn refused(kind: ErrorKind, message: String) -> anyhow::Error {
     Refused(Failure::new(kind, message)).into()
 }
 
+/// An error with a variant of [`ErrorKind`] and a formatted message.
+#[macro_export]
+macro_rules! refusal {
+    ($kind:ident, $($message:tt)+) => {
+        $crate::failure::refused($crate::failure::ErrorKind::$kind, format!($($message)+))
+    };
+}
+
+/// Returns a [`refusal!`].
+#[macro_export]
+macro_rules! refuse {
+    ($($refusal:tt)+) => {
+        return Err($crate::refusal!($($refusal)+))
+    };
+}
+
+/// Returns a [`refusal!`] unless a condition holds.
+#[macro_export]
+macro_rules! require {
+    ($condition:expr, $($refusal:tt)+) => {
+        if !$condition {
+            $crate::refuse!($($refusal)+);
+        }
+    };
+}
+
+pub use {refusal, refuse, require};
+
 /// The refusal by a part of the state of the disk at `path`.
 pub fn refused_by(fact: &Fact, path: &str) -> anyhow::Error {
     let (cause, remedy) = (fact.describe(|_| None), fact.condition.remedy(path));
-    let failure = Failure::new(ErrorKind::Failed, format!("{path}: {cause}. {remedy}"));
+    let kind = match fact.condition.kind() {
+        Kind::NotFound => ErrorKind::NotFound,
+        Kind::Invalid => ErrorKind::Invalid,
+        Kind::ReadOnly => ErrorKind::ReadOnly,
+        Kind::Corrupt => ErrorKind::Corrupt,
+        _ => ErrorKind::Busy,
+    };
+    let failure = Failure::new(kind, format!("{path}: {cause}. {remedy}"));
     Refused(Failure { condition: Some(fact.condition.name().into()), ..failure }).into()
 }
 
@@ -53,7 +97,7 @@ pub fn failure_of(error: &anyhow::Error) -> Failure {
         let own = cause.downcast_ref().map(|Refused(failure)| failure);
         own.or_else(|| cause.downcast_ref::<HostError>()?.failure())
     });
-    let kind = typed.map_or_else(|| kind_of(io_kind_of(error)), |failure| failure.kind.clone());
+    let kind = typed.map_or_else(|| kind_of(error), |failure| failure.kind.clone());
     Failure {
         kind,
         condition: typed.and_then(|failure| failure.condition.clone()),
@@ -83,14 +127,15 @@ pub fn io_kind_of(error: &anyhow::Error) -> Option<io::ErrorKind> {
     })
 }
 
-fn kind_of(cause: Option<io::ErrorKind>) -> ErrorKind {
-    match cause {
+fn kind_of(error: &anyhow::Error) -> ErrorKind {
+    match io_kind_of(error) {
         Some(io::ErrorKind::NotFound) => ErrorKind::NotFound,
         Some(io::ErrorKind::AlreadyExists) => ErrorKind::Exists,
         Some(io::ErrorKind::PermissionDenied) => ErrorKind::Denied,
         Some(io::ErrorKind::ResourceBusy) => ErrorKind::Busy,
         Some(io::ErrorKind::ReadOnlyFilesystem) => ErrorKind::ReadOnly,
         Some(io::ErrorKind::StorageFull) => ErrorKind::NoSpace,
+        _ if error.downcast_ref().is_some_and(HostError::is_invalid) => ErrorKind::Invalid,
         _ => ErrorKind::Failed,
     }
 }

@@ -7,7 +7,7 @@ use std::io::ErrorKind::{ConnectionRefused, NotFound};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_sys::run::jobs::saved_job;
@@ -18,7 +18,7 @@ use lunfs_terminal::progress::Progress;
 
 use crate::background::Directory;
 use crate::control::{self, SILENCE_TIMEOUT};
-use crate::failure::{CouldNotRun, is_reply};
+use crate::failure::{CouldNotRun, is_reply, refusal, refuse, refused};
 use crate::long_waits::Stall;
 use crate::{location, runtime};
 
@@ -37,10 +37,15 @@ pub fn run(mount: &Mount, start: impl Call<Reply = Job>) -> Result<Job> {
     match (&job.state, &job.result) {
         (JobState::Done, _) => Ok(job),
         (JobState::Cancelled, Some(left)) if signalled.get().is_some() => {
-            bail!("{job} was interrupted by a signal; {left}")
+            refuse!(Failed, "{job} was interrupted by a signal; {left}")
         }
-        _ => bail!("{}", outcome(&job)),
+        _ => Err(failure(&job, outcome(&job))),
     }
+}
+
+/// An error with the kind of a job that has not succeeded.
+pub fn failure(job: &Job, message: String) -> anyhow::Error {
+    refused(job.error.clone().unwrap_or(ErrorKind::Failed), message)
 }
 
 /// Explains the failure to start a job on a daemon that has none.
@@ -49,7 +54,8 @@ pub fn explain_if_too_old(mount: &Mount, error: anyhow::Error) -> anyhow::Error 
         return error;
     }
     let point = location::shown(&mount.point);
-    anyhow!(
+    refusal!(
+        UnknownRequest,
         "the daemon of {point} is too old for this job; nothing was done. `lunfs restart {point}` \
          replaces it"
     )
@@ -138,8 +144,9 @@ pub fn find(id: &str) -> Result<Found> {
     };
     failures.iter().for_each(|failure| errln!("{failure:#}"));
     match failures.iter().any(anyhow::Error::is::<CouldNotRun>) {
-        true => bail!(CouldNotRun(missing)),
-        false => bail!(missing),
+        true => Err(CouldNotRun(missing).into()),
+        false if failures.is_empty() && saved_job(id).is_none() => refuse!(NotFound, "{missing}"),
+        false => refuse!(Failed, "{missing}"),
     }
 }
 
@@ -175,7 +182,7 @@ impl Found {
         let mut display = Display::default();
         while !job.has_ended() {
             if limit.is_some_and(|limit| began.elapsed() >= limit) {
-                bail!(CouldNotRun(format!("{job} has not ended yet: {}", state(&job))));
+                return Err(CouldNotRun(format!("{job} has not ended yet: {}", state(&job))).into());
             }
             std::thread::sleep(pause);
             pause = PAUSE_MAX.min(pause * 2);
@@ -215,15 +222,17 @@ pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Durati
     let (id, point) = (&job.id, &job.mountpoint);
     match saved_job(id) {
         Some(saved) if saved.has_ended() => Ok(saved),
-        None if is_gone => bail!(CouldNotRun(format!(
+        None if is_gone => Err(CouldNotRun(format!(
             "the daemon of {job} has ended; `lunfs job info {id}` as root tells its outcome"
-        ))),
+        ))
+        .into()),
         _ if silence < SILENCE_TIMEOUT => Ok(job),
-        _ => bail!(CouldNotRun(format!(
+        _ => Err(CouldNotRun(format!(
             "the daemon of {point} has not responded for {} s; its log shows what it waits for, \
              and `lunfs unmount --force {point}` ends it. `lunfs job wait {id}` waits again",
             silence.as_secs()
-        ))),
+        ))
+        .into()),
     }
 }
 

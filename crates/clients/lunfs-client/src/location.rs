@@ -13,7 +13,7 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::{self, PathHandle};
 use lunfs_sys::{HostError, Mount, device_name};
 
-use crate::failure::{CouldNotRun, is_reply};
+use crate::failure::{CouldNotRun, is_reply, refusal};
 use crate::{control, long_waits};
 
 /// A source that may or may not be mounted, or a mount.
@@ -110,7 +110,7 @@ pub fn file_name(path: &Path) -> Result<&OsStr> {
         path.as_os_str().as_bytes().rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
     };
     let name = path.file_name().filter(is_last);
-    name.with_context(|| format!("{} is not a file name; nothing was done", shown(path)))
+    name.ok_or_else(|| refusal!(Invalid, "{} is not a file name; nothing was done", shown(path)))
 }
 
 /// Resolves a path lexically: the file may be deleted, or its daemon hung.
@@ -130,7 +130,7 @@ pub fn free_name(path: &Path) -> Result<PathBuf> {
     let shown = encode(path);
     let name = file_name(path)?;
     let dir = std::path::absolute(path)?;
-    let dir = dir.parent().with_context(|| format!("{shown} is not a file name"))?;
+    let dir = dir.parent().ok_or_else(|| refusal!(Invalid, "{shown} is not a file name"))?;
     Ok(trusted_path::resolve(dir)?.join(name))
 }
 
@@ -155,5 +155,5 @@ pub fn source(path: &Path) -> Result<PathBuf> {
 /// The mount at `point`, from the mount table.
 pub fn mounted_at(point: &Path) -> Result<Mount> {
     let mount = control::containing_mount(point)?.filter(|mount| mount.point == point);
-    mount.with_context(|| format!("no lunfs volume is mounted at {}", point.display()))
+    mount.ok_or_else(|| refusal!(Invalid, "no lunfs volume is mounted at {}", point.display()))
 }

@@ -14,7 +14,7 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_rules::{PLAIN_NAME_MAX, Stored, is_plain_name};
 use lunfs_sys::Mount;
@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 
 use crate::control;
+use crate::failure::{refuse, require};
 
 const DIRECTORY: &str = ".lunfs";
 const MAGIC: &str = "lunfs-record";
@@ -43,8 +44,9 @@ pub struct Records<T> {
 
 /// Accepts a name of a lock or a rule.
 pub fn name(text: &str) -> Result<String> {
-    ensure!(
+    require!(
         is_plain_name(text),
+        Invalid,
         "a name has up to {PLAIN_NAME_MAX} letters, digits and ._-+:@, and starts with neither . \
          nor -"
     );
@@ -68,7 +70,7 @@ impl<T: Stored> Records<T> {
             File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
         // Between two mounts, the path leads to this machine's own disk.
         let device = rustix::fs::makedev(mount.device.0, mount.device.1);
-        ensure!(dir.metadata()?.dev() == device, "{} was just unmounted", path.display());
+        require!(dir.metadata()?.dev() == device, Failed, "{} was just unmounted", path.display());
         for name in [DIRECTORY, T::KIND] {
             path.push(name);
             let mut found = subdirectory(&dir, name);
@@ -143,7 +145,12 @@ impl<T: Stored> Records<T> {
         let (mut value, old) = load(file).with_context(|| self.failure("read", name))?;
         let result = change(&mut value)?;
         let new = encode(&serde_json::to_vec(&value)?);
-        ensure!(new.len() as u64 <= SECOND, "{}: it is too large", self.failure("write", name));
+        require!(
+            new.len() as u64 <= SECOND,
+            Invalid,
+            "{}: it is too large",
+            self.failure("write", name)
+        );
         let is_new = old.is_empty();
         let stored = store(file, &old, &new, T::NEVER_CHANGES && (is_new || old == new));
         let stored = stored.and_then(|()| if is_new { self.dir.sync_all() } else { Ok(()) });
@@ -209,8 +216,9 @@ fn subdirectory(parent: &File, name: &str) -> Result<Option<File>> {
         dir => File::from(dir?),
     };
     let found = dir.metadata()?;
-    ensure!(
+    require!(
         found.uid() == 0 && found.mode() & 0o022 == 0,
+        Denied,
         "others than root can change it; check its contents, then run `chown -R root:` and `chmod \
          -R go=` on it"
     );
@@ -261,7 +269,11 @@ fn copy_at(file: &File, at: u64) -> Result<Option<Vec<u8>>> {
     if format!("{:08x}", crc32c::crc32c(&json)) != sum {
         return Ok(None);
     }
-    ensure!(version == VERSION, "it is of a later version of lunfs: upgrade this machine");
+    require!(
+        version == VERSION,
+        Unsupported,
+        "it is of a later version of lunfs: upgrade this machine"
+    );
     Ok(Some(json))
 }
 
@@ -275,7 +287,7 @@ fn load<T: DeserializeOwned + Default>(file: &File) -> Result<(T, Vec<u8>)> {
     if file.metadata()?.len() <= SECOND {
         return Ok((T::default(), Vec::new()));
     }
-    bail!("both of its copies are damaged; docs/ha.md says how to replace it")
+    refuse!(Corrupt, "both of its copies are damaged; docs/ha.md says how to replace it")
 }
 
 fn store(file: &File, old: &[u8], new: &[u8], first_suffices: bool) -> io::Result<()> {

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_sys::Mount;
 
 use crate::control;
-use crate::failure::is_reply;
+use crate::failure::{is_reply, refuse, require};
 use crate::location::{self, shown};
 
 /// The mount at this path, or of this source. A path on a mount does not stand for that mount, as
@@ -19,8 +19,9 @@ pub fn mount_of(path: &Path) -> Result<Option<Mount>> {
         return Ok(Some(mount));
     }
     let found = fs::metadata(path).with_context(|| format!("cannot find {}", shown(path)))?;
-    ensure!(
+    require!(
         found.is_file() || found.file_type().is_block_device(),
+        Invalid,
         "{} is not a lunfs mount point, an image or a block device; nothing was changed",
         shown(path)
     );
@@ -30,9 +31,10 @@ pub fn mount_of(path: &Path) -> Result<Option<Mount>> {
 /// Sends a request that changes the volume.
 pub fn change<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
     let point = shown(&mount.point);
-    ensure!(!mount.is_read_only(), "{point} is mounted read-only; nothing was changed");
+    require!(!mount.is_read_only(), ReadOnly, "{point} is mounted read-only; nothing was changed");
     match location::call(mount, request) {
-        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => bail!(
+        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => refuse!(
+            Unsupported,
             "host {:?} on {point} runs an older version; nothing was changed. Run `lunfs restart` \
              on every machine first",
             location::call(mount, request::Info)?.mount.name

@@ -10,11 +10,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_api::source::SourceState;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{io_kind_of, refused};
+use lunfs_client::failure::{io_kind_of, refuse, require};
 use lunfs_mover::overlay::{identity, needed_by};
 use lunfs_mover::reader::{Damage, Reader};
 use lunfs_paths::resolve::{self, NameOnMember, typed};
@@ -54,7 +53,7 @@ pub fn ensure_unneeded(disk: &Disk, change: Change) -> Result<()> {
          (`disk delete` and `disk move` take --force)",
         overlay.shown()
     );
-    bail!(refused(ErrorKind::Busy, why))
+    refuse!(Busy, "{why}")
 }
 
 fn find_overlay(disk: &Disk, twins: &[PathBuf], change: Change) -> Result<Option<Disk>> {
@@ -109,8 +108,9 @@ fn needed_by_sibling(image: &Disk, change: Change) -> Result<Vec<PathBuf>> {
     }
     // A plain file has no source. After any other error, too, the file is read.
     let source = image.source().ok().flatten();
-    ensure!(
+    require!(
         source.is_none_or(|source| source.state == SourceState::Archived),
+        Failed,
         "its data has not arrived: wait for that with `lunfs disk fill`"
     );
     match image.open(OFlags::RDONLY | OFlags::DIRECT) {

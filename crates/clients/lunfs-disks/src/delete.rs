@@ -6,12 +6,12 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{DeletedDisk, Snapshot};
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, ensure_guarded};
-use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refused};
+use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refuse, refused, require};
 use lunfs_client::location::{self, shown};
 use lunfs_format::xattr::NEEDED_BY_XATTR;
 use lunfs_mover::{copy, reader, scrub};
@@ -39,8 +39,9 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     ensure_exists(name, real)?;
     let disk = &Disk::named(real)?;
     // The checks use `disk`, and the request uses `path`.
-    ensure!(
+    require!(
         disk.mount.is(&mount) && disk.path() == path,
+        Failed,
         "the directory of {} was just renamed or unmounted; nothing was done",
         shown(name)
     );
@@ -104,7 +105,7 @@ fn ensure_exists(name: &Path, real: &Path) -> Result<()> {
     };
     let is_missing = error.kind() == io::ErrorKind::NotFound;
     let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Failed };
-    bail!(refused(kind, format!("cannot access {}: {error}; nothing was done{hint}", shown(name))))
+    Err(refused(kind, format!("cannot access {}: {error}; nothing was done{hint}", shown(name))))
 }
 
 /// Runs `delete` without the mark of an instant copy, which returns if that fails.
@@ -175,7 +176,11 @@ pub fn expired_snapshot(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Re
         // Another command has deleted it meanwhile.
         Err(e) if is_reply(&e, &ErrorKind::NotFound) => Ok(()),
         Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
-            bail!("the daemon is too old; `lunfs restart {}` replaces it", shown(&mount.point))
+            refuse!(
+                UnknownRequest,
+                "the daemon is too old; `lunfs restart {}` replaces it",
+                shown(&mount.point)
+            )
         }
         reply => reply.map(drop),
     }

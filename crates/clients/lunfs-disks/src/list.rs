@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use lunfs_api::reply::{Disk, DiskUsage, ListedDisk, ListedSnapshot};
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::failure::{CouldNotRun, is_reply, refused};
+use lunfs_client::failure::{CouldNotRun, is_reply, refuse};
 use lunfs_client::{control, location};
 use lunfs_paths::resolve::{self, Part, Resolved, Target};
 use lunfs_pool::tree;
@@ -37,7 +37,7 @@ pub fn describe(path: &Path, space: bool) -> Result<Disk> {
 /// The snapshots of a disk in a listing.
 pub fn snapshots_of(disk: &ListedDisk) -> Result<Vec<ListedSnapshot>> {
     if let Some(why) = &disk.error {
-        bail!("{why}");
+        refuse!(Failed, "{why}");
     }
     if let Some(snapshots) = &disk.snapshot_list {
         return Ok(snapshots.clone());
@@ -61,7 +61,7 @@ pub fn find_all(dir: Option<&Path>, space: bool) -> Result<Listing> {
     match dir.map(resolve::target).transpose()? {
         Some(Target::Directory(dir)) => below(&dir, space),
         Some(Target::File(file)) => {
-            bail!(refused(ErrorKind::Invalid, format!("{}: it is not a directory", encode(file))))
+            refuse!(Invalid, "{}: it is not a directory", encode(file))
         }
         None => of_all_mounts(space),
     }

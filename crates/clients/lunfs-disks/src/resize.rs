@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{is_reply, refuse};
 use lunfs_client::location::{self, shown};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
@@ -28,7 +28,10 @@ pub struct Sizes {
 /// Ensures that `size` is a positive number of whole sectors.
 pub fn checked_size(size: u64) -> Result<u64> {
     if size == 0 || !size.is_multiple_of(SECTOR) {
-        bail!("invalid size {size}: a disk has whole sectors of {SECTOR} bytes; nothing was done");
+        refuse!(
+            Invalid,
+            "invalid size {size}: a disk has whole sectors of {SECTOR} bytes; nothing was done"
+        );
     }
     Ok(size)
 }
@@ -45,7 +48,8 @@ pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
         checked_size(new)?;
         if new < old && !may_shrink {
             let [old, new] = Size::contrasted(old, new);
-            bail!(
+            refuse!(
+                Invalid,
                 "{shown} has {old}: data beyond {new} would be lost; nothing was done. Shrink its \
                  file systems and partitions first, then add --shrink"
             );
@@ -57,7 +61,7 @@ pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
             return Ok(Sizes { old, new });
         }
     }
-    bail!("other commands keep resizing {shown}; nothing was done")
+    refuse!(Busy, "other commands keep resizing {shown}; nothing was done")
 }
 
 /// `false`: the disk no longer has the size `from`, on which the decision rests.

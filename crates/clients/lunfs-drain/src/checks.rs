@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::reply::HostState;
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::is_refused_by;
+use lunfs_client::failure::{is_refused_by, refuse, require};
 use lunfs_disks::backing::{self, Change};
 use lunfs_mover::relocate;
 use lunfs_paths::finish::{disk_on, host_on, users_of};
@@ -45,10 +45,14 @@ impl Departure<'_> {
         let suffix = if kind == Kind::Disk { PARTIAL_SUFFIX } else { ARRIVING };
         let longest = tree::NAME_MAX - suffix.len();
         let is_short = name.file_name().is_some_and(|name| name.len() <= longest);
-        ensure!(is_short, "its name is too long to move: give it one of up to {longest} bytes");
+        require!(
+            is_short,
+            Invalid,
+            "its name is too long to move: give it one of up to {longest} bytes"
+        );
         let side = Side::of(from, name)?;
         // With both, the copy of an earlier move may be all that is left of another file.
-        ensure!(!side.has(LEFT)?, "{}{LEFT} is an older file of that name", encode(name));
+        require!(!side.has(LEFT)?, Exists, "{}{LEFT} is an older file of that name", encode(name));
         if !limits.is_forced {
             domains::ensure_unused(from, name, self.direct, self.forced_domains)?;
         }
@@ -83,8 +87,9 @@ impl Departure<'_> {
         };
         for dir in self.name.ancestors().skip(1) {
             let [old, new] = [self.from, to].map(|member| member.point.join(dir));
-            ensure!(
+            require!(
                 access(&new)?.is_none() || access(&new)? == access(&old)?,
+                Invalid,
                 "give {} the owner and mode of {}",
                 encode(new),
                 encode(old)
@@ -104,7 +109,7 @@ pub fn other_user(disk: &Disk, own: &str) -> Result<Option<String>> {
         _ => Vec::new(),
     };
     let hosts = users.join(" and ");
-    ensure!(users.len() < 2, "the hosts {hosts} use it: bring its VMs to one machine");
+    require!(users.len() < 2, Busy, "the hosts {hosts} use it: bring its VMs to one machine");
     Ok(users.pop().filter(|host| host != own))
 }
 
@@ -114,7 +119,7 @@ fn ensure_exported_by(disk: &Disk, host: &str) -> Result<()> {
     let conditions = found.conditions.unwrap_or_default();
     let find = |wanted: Condition| conditions.iter().find(|found| found.name == wanted.name());
     if let Some(reader) = find(Condition::SnapshotRead) {
-        bail!("{}: end that, or wait for its end", reader.text);
+        refuse!(Busy, "{}: end that, or wait for its end", reader.text);
     }
     // A writer that has just ended no longer refuses the move.
     let is_unused = || {
@@ -122,8 +127,9 @@ fn ensure_exported_by(disk: &Disk, host: &str) -> Result<()> {
             Condition::ALL.iter().any(|condition| is_refused_by(&error, *condition))
         })
     };
-    ensure!(
+    require!(
         find(Condition::ExportedElsewhere).is_some() || is_unused(),
+        Busy,
         "host {host} uses it without an export: stop that VM or program"
     );
     Ok(())
@@ -144,8 +150,9 @@ pub fn hosts_without(from: &Member, to: &Member) -> Result<Vec<String>> {
 /// Fails if a host would lose the files that move from one member to another.
 pub fn ensure_same_hosts(from: &Member, to: &Member) -> Result<()> {
     let hosts = hosts_without(from, to)?.join(", ");
-    ensure!(
+    require!(
         hosts.is_empty(),
+        Unsupported,
         "{} is not mounted by these hosts of {}, on which no VM could start afterwards: {hosts}. \
          Mount it there, or use `pool drain --force`",
         encode(&to.point),

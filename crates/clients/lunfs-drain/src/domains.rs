@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_paths::finish::host_on;
 use lunfs_pool::Member;
 use lunfs_sys::text::{decode, encode};
@@ -50,8 +51,9 @@ fn ensure_unused_on(
     let above = users.iter().filter(|(direct, _)| name.starts_with(decode(direct)));
     let domains = above.flat_map(|(_, domains)| domains).filter(|domain| !forced.contains(*domain));
     let domains = Vec::from_iter(domains.map(String::as_str));
-    ensure!(
+    require!(
         domains.is_empty(),
+        Busy,
         "a domain of host {host} names it without an export, and would not find it after a move: \
          {}. Use `lunfs libvirt-xml`, or --force-domain",
         domains.join(", ")

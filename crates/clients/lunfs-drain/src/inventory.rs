@@ -5,12 +5,12 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::{ErrorKind, reply};
 use lunfs_client::disk::call;
-use lunfs_client::failure::{failure_of, is_reply};
+use lunfs_client::failure::{failure_of, is_reply, refuse, require};
 use lunfs_mover::overlay;
 use lunfs_paths::finish::disk_on;
 use lunfs_pool::placement::group_of;
@@ -87,14 +87,16 @@ impl Entry {
             self.kind = Kind::Link;
             return Ok(());
         }
-        ensure!(found.is_file(), "it is a device, a socket or a pipe: delete it");
-        ensure!(
+        require!(found.is_file(), Unsupported, "it is a device, a socket or a pipe: delete it");
+        require!(
             !is_in_repository(&member.point, &self.name)?,
+            Unsupported,
             "it is in a repository of backups: move that as a whole, and change its users"
         );
         // swtpm keeps it closed while its VM runs, and would create another.
-        ensure!(
+        require!(
             !["tpm-00.permall", "tpm2-00.permall"].iter().any(|state| self.name.ends_with(state)),
+            Busy,
             "it is in the directory of a TPM: stop its VM, move that, and name it in the domain"
         );
         match call(member.mount()?, request::Disk { path: encode(&self.name), space: false }) {
@@ -104,7 +106,7 @@ impl Entry {
             }
             disk => self.read_disk(member, disk?)?,
         }
-        ensure!(found.nlink() == 1, "it has several names: remove all but one");
+        require!(found.nlink() == 1, Invalid, "it has several names: remove all but one");
         Ok(())
     }
 
@@ -126,7 +128,7 @@ impl Entry {
                 Kind::Copy
             }
             Some(RoleKind::Replica) => Kind::Disk,
-            Some(_) => bail!("a copy or a restore fills it: finish that, or delete it"),
+            Some(_) => refuse!(Busy, "a copy or a restore fills it: finish that, or delete it"),
             None if disk.size == 0 && self.strip(PARTIAL_SUFFIX) => Kind::Copy,
             // A read would wait for its source.
             None if disk.source_state.is_some() => Kind::Disk,

@@ -8,11 +8,10 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, volume_of};
-use lunfs_client::failure::refused;
+use lunfs_client::failure::require;
 use lunfs_client::location::whole_mount;
 use lunfs_disks::backing::{self, Change};
 use lunfs_mover::job::{Options, Summary};
@@ -143,10 +142,11 @@ impl Order {
             };
             let why =
                 format!("a drain or a balance is moving {}; nothing was done", source.shown());
-            ensure!(
+            require!(
                 !Queue::of(&self.from)?.moves.iter().any(is_planned)
                     && began.elapsed() < LOCK_WAIT_MAX,
-                refused(ErrorKind::Busy, why)
+                Busy,
+                "{why}"
             );
             if !std::mem::replace(&mut has_waited, true) {
                 errln!("waiting for the end of a planned move; see `lunfs job list`");
@@ -202,7 +202,7 @@ fn admit(source: &Disk, to: &Disk) -> Result<Option<File>> {
             encode(&other.point)
         );
         let is_clear = matches!(state, NameState::Absent | NameState::Down(_));
-        ensure!(is_party || is_clear, refused(ErrorKind::Exists, why));
+        require!(is_party || is_clear, Exists, "{why}");
     }
     // A failure costs only the warning.
     for host in hosts_without(&from, &member).unwrap_or_default() {

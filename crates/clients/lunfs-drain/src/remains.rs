@@ -4,9 +4,9 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use anyhow::{Result, bail};
-use lunfs_api::{ErrorKind, record};
-use lunfs_client::failure::refused;
+use anyhow::Result;
+use lunfs_api::record;
+use lunfs_client::failure::refuse;
 use lunfs_pool::verdict::LEFT;
 use lunfs_pool::{Member, Pool, tree};
 use lunfs_sys::text::encode;
@@ -81,5 +81,5 @@ pub fn prepare_removal(pool: &Pool, member: &Member, tenants: Tenants) -> Result
         (_, Some(Obstacle { path, why })) => format!("{path}: {why}"),
         _ => return keep_directories(pool, member),
     };
-    bail!(refused(ErrorKind::NotEmpty, format!("nothing was done: {why}")))
+    refuse!(NotEmpty, "nothing was done: {why}")
 }

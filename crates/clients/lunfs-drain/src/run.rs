@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::record;
+use lunfs_client::failure::require;
 use lunfs_client::location::shown;
 use lunfs_pool::{Pool, membership};
 use lunfs_sys::now_ms;
@@ -94,8 +95,9 @@ impl<'a> Run<'a> {
 
     fn ensure_draining(&self, volumes: &[String]) -> Result<()> {
         let mut members = volumes.iter().filter_map(|volume| self.pool.member(volume));
-        ensure!(
+        require!(
             members.all(|member| member.is_draining),
+            Failed,
             "another command has called the drain off"
         );
         Ok(())

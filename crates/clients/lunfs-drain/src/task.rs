@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::failure_of;
+use lunfs_client::failure::{failure_of, refuse, require};
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate::{self, MoveRequest};
 use lunfs_paths::finish::{disk_on, finish_disk, is_mounted_by, users_of};
@@ -141,14 +141,22 @@ impl Task<'_> {
                 let Some(at) = states.iter().position(is_copy).filter(|_| is_gone) else {
                     return Ok(Outcome::Obsolete);
                 };
-                bail!("it is gone: delete its unfinished copy on {}", encode(&members[at].point))
+                refuse!(
+                    Failed,
+                    "it is gone: delete its unfinished copy on {}",
+                    encode(&members[at].point)
+                )
             }
-            EntryAction::Stranded => bail!(
+            EntryAction::Stranded => refuse!(
+                Failed,
                 "its move has committed, but no member has the new file: repeat the command that \
                  has moved it, or see docs/pools.md"
             ),
-            EntryAction::Duplicate(other) if states[other] == NameState::Left => bail!(STILL_READ),
-            EntryAction::Duplicate(other) => bail!(
+            EntryAction::Duplicate(other) if states[other] == NameState::Left => {
+                refuse!(Busy, "{STILL_READ}")
+            }
+            EntryAction::Duplicate(other) => refuse!(
+                Exists,
                 "{} has that name too: finish its move, or rename or delete one of them",
                 encode(&members[other].point)
             ),
@@ -198,7 +206,12 @@ impl Task<'_> {
         let to = entry.to.as_ref().and_then(|volume| pool.member(volume));
         let to = to.filter(|to| !to.is_draining && (from.is_draining || !entry.is_drain));
         // With both, the copy of an earlier move may be all that is left of another file.
-        ensure!(!self.side(from)?.has(LEFT)?, "{}{LEFT} is an older file of that name", entry.name);
+        require!(
+            !self.side(from)?.has(LEFT)?,
+            Exists,
+            "{}{LEFT} is an older file of that name",
+            entry.name
+        );
         let disk = (kind == Kind::Disk).then(|| disk_on(from, name)).transpose()?;
         for (member, state) in pool.members.iter().zip(states) {
             match state {
@@ -251,8 +264,9 @@ impl Task<'_> {
         };
         let queues = self.pool.members.iter().map(Queue::of).collect::<Result<Vec<_>>>()?;
         let mut planned = queues.iter().flat_map(|queue| &queue.moves);
-        ensure!(
+        require!(
             planned.any(|other| other.name == *base && other.failure.is_none()),
+            Failed,
             "it needs {base}, which has not moved to {}",
             encode(&to.point)
         );
@@ -273,7 +287,7 @@ impl Task<'_> {
             // The unfinished disk would keep the target's guests at the margin.
             Err(error) if failure_of(&error).kind == ErrorKind::NoSpace => {
                 let is_removed = relocate::abort(source, to).is_ok();
-                ensure!(!is_removed, "{}", error.root_cause());
+                require!(!is_removed, NoSpace, "{}", error.root_cause());
                 return Err(error);
             }
             // Its VM may have started elsewhere meanwhile.

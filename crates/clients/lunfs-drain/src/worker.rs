@@ -11,8 +11,9 @@ use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_mover::job::Options;
 use lunfs_mover::relocate;
 use lunfs_paths::finish::{self, Sharing, disk_on, host_on};
@@ -118,7 +119,7 @@ impl Worker<'_> {
         listed: &Move,
     ) -> Result<Result<Outcome, String>> {
         let name = PathBuf::from(decode(&listed.name));
-        ensure!(tree::is_name(&name), "the queue of {} is invalid", encode(&from.point));
+        require!(tree::is_name(&name), Failed, "the queue of {} is invalid", encode(&from.point));
         let Some(_lock) = finish::try_lock(from, &name, Sharing::Exclusive)? else {
             return Ok(finish_if_stalled(from, listed).map_err(|error| format!("{error:#}")));
         };

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result};
+use lunfs_client::failure::refusal;
 use lunfs_client::process::{Families, Process};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,9 @@ pub struct Cgroup(PathBuf);
 
 fn root() -> Result<&'static Path> {
     let root = ROOTS.iter().map(Path::new).find(|root| root.join("cgroup.controllers").exists());
-    root.context("the guard needs cgroup2, which is not mounted in /sys/fs/cgroup")
+    root.ok_or_else(|| {
+        refusal!(Unsupported, "the guard needs cgroup2, which is not mounted in /sys/fs/cgroup")
+    })
 }
 
 impl Cgroup {

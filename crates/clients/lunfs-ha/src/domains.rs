@@ -9,7 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::location::mounted_at;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::{Mode, Outcome};
@@ -119,7 +120,8 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
             let start = Start { site: &site, domain: &domain, workload: &workload, xml: &xml };
             start.prepare(age.is_some_and(|age| age < INCOMING_MAX))
         }
-        "restore" if workload_of(&site, &domain, &xml)?.is_some() => bail!(
+        "restore" if workload_of(&site, &domain, &xml)?.is_some() => refuse!(
+            Invalid,
             "{name} is under HA, and may have run elsewhere since its memory was saved; run \
              `lunfs ha start {}`. {}",
             quoted(name),
@@ -158,7 +160,10 @@ fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     let is_listed = site.table()?.workloads.contains_key(name);
     let home = site.catalog()?.new_home.filter(|home| !is_listed && home.knows(name));
     let Some(NewHome { point, .. }) = home else { return Ok(()) };
-    bail!("{name} is under HA, and its records are moving to {point}; see `lunfs ha status`")
+    refuse!(
+        Busy,
+        "{name} is under HA, and its records are moving to {point}; see `lunfs ha status`"
+    )
 }
 
 /// Refuses a domain after `virsh domrename`, which would run beside its workload. An unreadable
@@ -166,8 +171,9 @@ fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
 fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     let Some(old) = markers::name_of(uuid)?.filter(|old| old != name) else { return Ok(()) };
     let Some(site) = markers::point_of(&old)?.map(Site::for_records) else { return Ok(()) };
-    ensure!(
+    require!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
+        Invalid,
         "{name} is under HA as {old}, and this definition may have old disks; run `lunfs ha start \
          {}`. docs/ha.md says how to rename a workload",
         quoted(&old)
@@ -194,8 +200,9 @@ fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Wor
         return view::ensure_no_copy(site).map(|()| Some(workload));
     }
     let images: Vec<_> = Xml::parse(&stored.xml)?.disks().into_values().flatten().collect();
-    ensure!(
+    require!(
         xml.disks().values().all(|chain| !images.contains(&chain[0])),
+        Invalid,
         "{name} has a disk of the workload {name}, but not its UUID; undefine it here, and run \
          `lunfs ha start {}`",
         quoted(name)
@@ -215,7 +222,7 @@ impl Start<'_> {
         if let Some(ticket) = held.iter().find(is_unused) {
             return locks::wait_for_guard(site, ticket).and_then(|()| self.admit());
         }
-        ensure!(held.is_empty() || !self.domain.is_running(), "{name} runs on this machine");
+        require!(held.is_empty() || !self.domain.is_running(), Busy, "{name} runs on this machine");
         // Its QEMU has ended, but the guard keeps the lock.
         let last = held.iter().find(|ticket| !ticket.is(Fact::Ended) && !ticket.is(Fact::Lost));
         let is_revert =
@@ -226,8 +233,9 @@ impl Start<'_> {
         for ticket in held.iter().filter(|ticket| last.is_none_or(|last| last.id != ticket.id)) {
             guard::remove_entry(ticket).map(|()| ticket.remove())?;
         }
-        ensure!(
+        require!(
             is_incoming || self.workload.wanted == Wanted::Started,
+            Invalid,
             "{name} is under HA, and is to be stopped; start it with `lunfs ha start {}`",
             quoted(name)
         );
@@ -262,10 +270,12 @@ impl Start<'_> {
         claim.follow(last);
         match claim.ask_through_hold_off()? {
             Outcome::Granted(_) => Ok(claim),
-            Outcome::NoSource => bail!("{name} is under HA, and its source does not hold its lock"),
+            Outcome::NoSource => {
+                refuse!(Failed, "{name} is under HA, and its source does not hold its lock")
+            }
             _ => {
                 let holders = locks::holders(self.site, &lock_of(name));
-                bail!("{name} is under HA, and runs already: {holders}")
+                refuse!(Busy, "{name} is under HA, and runs already: {holders}")
             }
         }
     }
@@ -277,7 +287,7 @@ impl Start<'_> {
         needs.local.clear();
         let obstacle = || Volumes::default().obstacle(None, &needs).or(missing_state(name, &needs));
         if let Some(why) = refusal(name, &stored, &needs).or_else(|| Some(obstacle()?.text)) {
-            bail!("{name} is under HA, and {why}");
+            refuse!(Failed, "{name} is under HA, and {why}");
         }
         merge::admit(self.domain, &stored, self.xml)
     }
@@ -345,6 +355,6 @@ mod tests {
             Table { workloads: [("vm".into(), Workload::default())].into(), ..Table::default() };
         assert_eq!(moved_to(&home, "vm", || Ok(Table::default())).unwrap(), "/new");
         assert_eq!(moved_to(&home, "vm", || Ok(listed.clone())), None);
-        assert_eq!(moved_to(&home, "vm", || bail!("no answer")), None);
+        assert_eq!(moved_to(&home, "vm", || anyhow::bail!("no answer")), None);
     }
 }

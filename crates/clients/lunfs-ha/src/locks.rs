@@ -8,7 +8,8 @@ use std::fs::File;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
+use lunfs_client::failure::{refuse, require};
 use lunfs_rules::ha::MountId;
 use lunfs_rules::ha::lock::{Entry, Mode, Outcome, Presence, RESTART_MAX, Record, hold_off};
 use lunfs_rules::ha::view::Lock;
@@ -172,9 +173,9 @@ pub(crate) fn wait_for_guard(site: &Site, ticket: &Ticket) -> Result<()> {
     let began = boottime();
     while !ticket.is(Fact::Running) {
         let is_lost = ticket.is(Fact::Lost) || !ticket.is(Fact::Held);
-        ensure!(!is_lost, "the lock {} was lost before its use", ticket.order.lock);
+        require!(!is_lost, Failed, "the lock {} was lost before its use", ticket.order.lock);
         if boottime().since(began) > Duration::from_secs(600) {
-            bail!("{} has no lease; `lunfs status` says why", site.point.display());
+            refuse!(Failed, "{} has no lease; `lunfs status` says why", site.point.display());
         }
         guard::ensure(site.launch)?;
         sleep(POLL / 20);
@@ -189,7 +190,11 @@ impl<'s> Claim<'s> {
         request: Request,
         target: impl FnOnce(u64) -> Result<Target>,
     ) -> Result<Claim<'s>> {
-        ensure!(rustix::process::geteuid().is_root(), "only root may take named locks; use sudo");
+        require!(
+            rustix::process::geteuid().is_root(),
+            Denied,
+            "only root may take named locks; use sudo"
+        );
         let id = u64::from_le_bytes(lunfs_sys::random_bytes());
         let (point, volume) = (encode(&site.point), site.lease()?.volume);
         let target = target(id)?;

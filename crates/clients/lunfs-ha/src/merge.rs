@@ -6,7 +6,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files;
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
 use lunfs_rules::ha::lock::{Entry, Record};
@@ -294,7 +295,11 @@ pub(crate) fn update_ended(
 /// Replaces the stored definition by one of this machine's libvirt.
 pub fn replace_stored(site: &Site, domain: &Domain, xml: &str) -> Result<()> {
     let name = &domain.name;
-    ensure!(domain.has_uuid(&Xml::parse(xml)?.uuid()), "that is not the definition of {name}");
+    require!(
+        domain.has_uuid(&Xml::parse(xml)?.uuid()),
+        Invalid,
+        "that is not the definition of {name}"
+    );
     let local = Local::lock(domain)?;
     site.replace(name, Definition { xml: xml.into(), ..Definition::default() })?;
     local.note_equal(xml)?;
@@ -338,7 +343,8 @@ pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) ->
         Err(Refusal::Outdated) => "may be older".into(),
     };
     let word = quoted(name);
-    bail!(
+    refuse!(
+        Invalid,
         "{name} is under HA, and its definition on this machine {why} than the stored one; start \
          that with `lunfs ha start {word}`, or replace it with `lunfs ha add --redefine {word}`"
     )

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_client::control;
+use lunfs_client::failure::require;
 use lunfs_client::location::{self, shown};
 use lunfs_paths::resolve;
 
@@ -17,6 +18,11 @@ pub fn writable() -> Result<Vec<PathBuf>> {
 /// The mount point of the root of the volume that contains a path.
 pub fn containing(dir: &Path) -> Result<PathBuf> {
     let mount = location::whole_mount(&resolve::mount(dir)?);
-    ensure!(mount.root == Path::new("/"), "only a part of the volume is mounted at {}", shown(dir));
+    require!(
+        mount.root == Path::new("/"),
+        Invalid,
+        "only a part of the volume is mounted at {}",
+        shown(dir)
+    );
     Ok(mount.point)
 }

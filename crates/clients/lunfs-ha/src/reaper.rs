@@ -9,7 +9,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::text::{decode, encode};
 use rustix::io::Errno;
@@ -33,7 +34,9 @@ pub fn command(ticket: &Ticket, words: &[OsString]) -> Result<Command> {
 
 /// Starts it in the cgroup of the ticket.
 pub fn spawn(ticket: &Ticket, command: Command) -> Result<Child> {
-    let Target::Cgroup(cgroup) = &ticket.order.target else { bail!("a domain has no command") };
+    let Target::Cgroup(cgroup) = &ticket.order.target else {
+        refuse!(Invalid, "a domain has no command")
+    };
     cgroup.spawn(command).context("cannot start the command")
 }
 

@@ -6,7 +6,8 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
 use lunfs_rules::ha::lock::{Mode, Outcome, Record};
 use lunfs_rules::ha::records::{KNOWS_CATALOG, Report, Table, Workload};
@@ -38,7 +39,7 @@ struct Move<'s> {
 /// Orders the move of all workloads, and copies their rules. May be repeated.
 pub fn begin(old: &Site, new: &Site) -> Result<()> {
     let (point, volume) = (encode(&new.point), new.lease()?.volume);
-    ensure!(old.lease()?.volume != volume, "both are one volume; nothing was done");
+    require!(old.lease()?.volume != volume, Invalid, "both are one volume; nothing was done");
     [old, new].into_iter().try_for_each(view::ensure_no_copy)?;
     ensure_machines_follow(old, new)?;
     let (table, catalog) = (old.table()?, old.catalog()?);
@@ -46,15 +47,15 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
     if let Some(name) = table.workloads.keys().find(|name| theirs.workloads.contains_key(*name))
         && old.table()?.workloads.contains_key(name)
     {
-        bail!("{point} has another workload {name}; nothing was done");
+        refuse!(Exists, "{point} has another workload {name}; nothing was done");
     }
     new.change_catalog(|target| {
         let is_leaving =
             target.new_home.as_ref().is_some_and(|home| home.is_active || !home.leaving.is_empty());
-        ensure!(!is_leaving, "the records of {point} are moving away; nothing was done");
+        require!(!is_leaving, Busy, "the records of {point} are moving away; nothing was done");
         for (name, rule) in catalog.rules {
             let is_same = *target.rules.entry(name.clone()).or_insert(rule.clone()) == rule;
-            ensure!(is_same, "{point} has another rule {name}; nothing was done");
+            require!(is_same, Exists, "{point} has another rule {name}; nothing was done");
         }
         target.volume.clone_from(&volume);
         Ok(())
@@ -72,7 +73,12 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
     change_home(old, |home| {
         if home.volume != volume {
             let is_idle = !home.is_active && home.leaving.is_empty();
-            ensure!(is_idle, "they are moving to {}: finish that, or add --abort", home.point);
+            require!(
+                is_idle,
+                Busy,
+                "they are moving to {}: finish that, or add --abort",
+                home.point
+            );
         }
         (home.point, home.volume, home.is_active) = (point, volume, true);
         Ok(())
@@ -87,8 +93,9 @@ fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
     if let Some(reports) = old.find::<Report>()? {
         for name in reports.names()? {
             let Report { host, version, .. } = reports.read(&name)?;
-            ensure!(
+            require!(
                 host.is_empty() || version >= KNOWS_CATALOG,
+                Unsupported,
                 "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was \
                  done"
             );
@@ -96,8 +103,9 @@ fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
     }
     let agents = |view: &View| view.reports.iter().filter(|report| view.is_current(report)).count();
     let (before, after, point) = (agents(&ours), agents(&theirs), new.point.display());
-    ensure!(
+    require!(
         after >= before,
+        Failed,
         "only {after} of {before} agents serve {point}: mount it on all machines; nothing was done"
     );
     Ok(())
@@ -114,8 +122,9 @@ pub fn give_up(old: &Site, name: &str) -> Result<()> {
     let Some(workload) = home.leaving.remove(name) else { return Ok(()) };
     let lease = Site::for_records(decode(&home.point).into()).lease_if_served()?;
     let is_there = lease.is_some_and(|lease| lease.volume == home.volume && lease.left_ms > 0);
-    ensure!(
+    require!(
         !is_there && !home.is_active,
+        Busy,
         "{name} is moving to {}; nothing was done. If that is lost, abort the move first",
         home.point
     );
@@ -170,10 +179,10 @@ impl Move<'_> {
             };
             format!("it runs under the lock of {}; {remedy}", locks::holders(self.old, &lock))
         };
-        ensure!(locks::peek(self.old, &lock)?.is_free, held());
+        require!(locks::peek(self.old, &lock)?.is_free, Busy, "{}", held());
         let empty = |id| Ok(Target::Cgroup(Cgroup::detached(&format!("{id:016x}"))?));
         let claim = Claim::new(self.old, Request::new(lock.clone()), empty)?;
-        ensure!(matches!(claim.ask()?, Outcome::Granted(_)), held());
+        require!(matches!(claim.ask()?, Outcome::Granted(_)), Busy, "{}", held());
         self.take_steps(&claim.ticket, false)?;
         claim.release()
     }
@@ -197,7 +206,7 @@ impl Move<'_> {
             self.ensure_sole_holder(ticket)?;
             let is_reached =
                 *step == RehomingStep::Restore || self.new.lease()?.volume == home.volume;
-            ensure!(is_reached, "{} has another volume here", home.point);
+            require!(is_reached, Invalid, "{} has another volume here", home.point);
             match step {
                 RehomingStep::Restore => self.restore(),
                 RehomingStep::Withdraw => self.withdraw(),
@@ -215,10 +224,14 @@ impl Move<'_> {
     /// The destination of a migration joins the lock, and is refused after `withdraw`.
     fn ensure_sole_holder(&self, ticket: &Ticket) -> Result<()> {
         let record: Record = self.old.read(&ticket.order.lock)?;
-        ensure!(record.holders.iter().any(|holder| holder.id == ticket.id), "its lock was lost");
+        require!(
+            record.holders.iter().any(|holder| holder.id == ticket.id),
+            Failed,
+            "its lock was lost"
+        );
         for other in record.holders.iter().filter(|holder| holder.id != ticket.id) {
             let left = other.hold_off_left(self.old.presence(other.mount)?);
-            ensure!(left == Some(Duration::ZERO), "it is migrating");
+            require!(left == Some(Duration::ZERO), Busy, "it is migrating");
         }
         Ok(())
     }
@@ -257,7 +270,11 @@ impl Move<'_> {
         let needs = old.catalog()?.needs.remove(name).unwrap_or_default();
         // Under the table's lock: a machine that was paused here must not overwrite a live record.
         new.change_table(|table| {
-            ensure!(!table.workloads.contains_key(name), "the new volume has its name already");
+            require!(
+                !table.workloads.contains_key(name),
+                Exists,
+                "the new volume has its name already"
+            );
             new.replace(name, old.read::<Definition>(name)?)?;
             new.replace(name, old.read::<Snapshots>(name)?)?;
             let last = old.read::<Record>(&lock_of(name))?.token;
@@ -278,7 +295,7 @@ impl Move<'_> {
                 // Otherwise the guard would wait for a start, if the domain has just ended.
                 claim.ticket.note(Fact::Attached)?;
                 let is_granted = matches!(claim.ask_through_hold_off()?, Outcome::Granted(_));
-                ensure!(is_granted, "its lock on the new volume is held");
+                require!(is_granted, Busy, "its lock on the new volume is held");
                 claim.ticket.clone()
             }
         };
@@ -289,13 +306,13 @@ impl Move<'_> {
         let name = &self.domain.name;
         let _lock = DomainLock::acquire(&self.domain)?;
         let is_equal = self.old.read::<Definition>(name)? == self.new.read(name)?;
-        ensure!(is_equal, "its definition is changing");
+        require!(is_equal, Busy, "its definition is changing");
         change_home(self.old, |home| Ok(home.confirmed.insert(name.clone()))).map(drop)
     }
 
     /// Has the guard release the old lock of the running domain.
     fn release(&self, old: &Ticket) -> Result<()> {
-        ensure!(self.ticket_on(self.new)?.is_some(), "it does not run under its new lock");
+        require!(self.ticket_on(self.new)?.is_some(), Failed, "it does not run under its new lock");
         old.note(Fact::Superseded)?;
         wait_for_guard(|| matches!(Ticket::read(old.id), Ok(None)))
     }
@@ -311,7 +328,7 @@ impl Move<'_> {
         self.old.change_catalog(|catalog| {
             let home = catalog.new_home.get_or_insert_default();
             // Until then, the old definition is the one that counts.
-            ensure!(home.confirmed.remove(name), "it has just been removed");
+            require!(home.confirmed.remove(name), Failed, "it has just been removed");
             home.leaving.remove(name);
             home.moved.insert(name.clone(), home.point.clone());
             Ok(catalog.needs.remove(name))

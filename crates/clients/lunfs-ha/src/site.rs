@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use lunfs_api::ha::{Hold, Lease};
 use lunfs_api::{Call, ErrorKind, request};
 use lunfs_client::control;
+use lunfs_client::failure::refuse;
 use lunfs_client::location::mounted_at;
 use lunfs_client::records::Records;
 use lunfs_paths::resolve::{self, Resolved};
@@ -81,7 +82,8 @@ impl Answer {
     fn into_lease(self, point: &Path) -> Result<Option<Lease>> {
         match self {
             Answer::Lease(lease, _) => Ok(Some(lease)),
-            Answer::Silent => bail!(
+            Answer::Silent => refuse!(
+                Failed,
                 "the daemon of {} does not answer; `lunfs unmount --force` ends it",
                 point.display()
             ),
@@ -156,7 +158,11 @@ impl Site {
     pub(crate) fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
         match control::poll(&mounted_at(&self.point)?, request, TIMEOUT) {
             Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
-                bail!("the daemon of {} is too old: run `lunfs restart`", self.point.display())
+                refuse!(
+                    UnknownRequest,
+                    "the daemon of {} is too old: run `lunfs restart`",
+                    self.point.display()
+                )
             }
             reply => Ok(reply?),
         }

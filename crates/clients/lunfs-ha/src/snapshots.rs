@@ -9,7 +9,8 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_client::local_files;
 use lunfs_rules::Stored;
 use lunfs_sys::replace::{Outlives, replace};
@@ -221,7 +222,11 @@ pub(crate) fn reconcile(site: &Site, domain: &Domain) -> Result<bool> {
         disown(domain)?;
         let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
         // `lunfs ha remove` or a move of the records may have removed it since.
-        ensure!(stored.is_known, "its stored snapshots are gone, so those of libvirt stay");
+        require!(
+            stored.is_known,
+            Failed,
+            "its stored snapshots are gone, so those of libvirt stay"
+        );
         local.without(&stored).try_for_each(|snapshot| set_aside(domain, snapshot))?;
         local.delete(domain).and_then(|()| stored.define(domain))?;
         let _lock = DomainLock::acquire(domain)?;
@@ -246,8 +251,16 @@ fn set_aside(domain: &Domain, snapshot: &str) -> Result<()> {
 pub(crate) fn lift(site: &Site, domain: &Domain) -> Result<()> {
     reconcile(site, domain)?;
     let (stored, local) = (site.read::<Snapshots>(&domain.name)?, Snapshots::of(domain)?);
-    ensure!(!stored.is_too_long, "it has too many snapshots to take along; delete some");
-    ensure!(local.without(&stored).next().is_none(), "it has a snapshot that is not stored yet");
+    require!(
+        !stored.is_too_long,
+        Unsupported,
+        "it has too many snapshots to take along; delete some"
+    );
+    require!(
+        local.without(&stored).next().is_none(),
+        Failed,
+        "it has a snapshot that is not stored yet"
+    );
     // First: after a crash in between, the shorter list must not be stored.
     disown(domain)?;
     local.delete(domain)

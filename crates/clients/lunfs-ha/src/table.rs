@@ -1,7 +1,8 @@
 //! Where the state of HA is stored (docs/reference/format.md). Its types are those of
 //! `lunfs_rules::ha`.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_client::records;
 use lunfs_rules::ha::records::{Catalog, Table, Workload};
 use lunfs_rules::{Stored, quoted};
@@ -63,8 +64,9 @@ pub fn workload_of(lock: &str) -> Option<&str> {
 /// Accepts the name of a workload, which is also that of its files.
 pub fn name(text: &str) -> Result<String> {
     let is_file_name = !matches!(text, "" | "." | "..") && !text.contains(['/', '\n', '\0']);
-    ensure!(
+    require!(
         is_file_name && text.len() <= NAME_MAX,
+        Invalid,
         "a name is one line of up to {NAME_MAX} bytes without a slash"
     );
     Ok(text.to_owned())

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_api::ha::{self, Lease, Summary, WorkloadState};
+use lunfs_client::failure::require;
 use lunfs_rules::ha::cause::Kind;
 use lunfs_rules::ha::health::{self, Standing, State};
 use lunfs_rules::ha::view::{Availability, Lock, Member, View};
@@ -61,8 +62,9 @@ pub(crate) fn is_copy(site: &Site) -> Result<bool> {
 
 /// Fails if the workloads of this volume belong to its original.
 pub fn ensure_no_copy(site: &Site) -> Result<()> {
-    ensure!(
+    require!(
         !is_copy(site)?,
+        Invalid,
         "the volume at {} is a copy, whose workloads run on its original. If it replaces that, run \
          `lunfs ha activate`",
         site.point.display()

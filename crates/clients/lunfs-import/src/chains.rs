@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::source::VmwareDisk;
+use lunfs_client::failure::require;
 use lunfs_format::{BLOCK, is_blank};
 use lunfs_image::sources::{Location, Sources};
 use lunfs_image::vmdk::Chain;
@@ -44,8 +45,9 @@ pub fn ensure_no_writer(chain: &Chain) -> Result<()> {
     for blob in chain.files() {
         let (Some(file), shown) = (blob.as_file(), blob.shown()) else { continue };
         let is_free = exclude_writers(file).with_context(|| format!("cannot lock {shown}"))?;
-        ensure!(
+        require!(
             is_free != Some(false),
+            Busy,
             "another process has the \"write\" lock of {shown}. {STOP_VM}"
         );
     }
@@ -59,8 +61,9 @@ pub fn contents(chain: &Chain) -> String {
 
 /// Fails if a chain is in another state than the one that a disk was begun with.
 pub fn ensure_contents(chain: &Chain, begun_with: Option<&str>) -> Result<()> {
-    ensure!(
+    require!(
         begun_with.is_none_or(|wanted| wanted == contents(chain)),
+        Invalid,
         "its content IDs have changed, so its VM has run since, or it is another disk. Only a copy \
          from before that can complete this disk; otherwise delete it, and import the VM again"
     );
@@ -177,8 +180,9 @@ impl Served {
         let chain = sources.chain(&top[0], file, false)?.chain;
         ensure_contents(&chain, contents)?;
         let found = identity_of(&chain.version());
-        ensure!(
+        require!(
             disk.identity.is_none_or(|stored| stored == found),
+            Invalid,
             "the VM has changed, or this is another snapshot of its LUN"
         );
         Ok(Served { identity: found, size: disk.size, chain })

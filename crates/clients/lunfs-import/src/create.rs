@@ -8,11 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use lunfs_api::reply;
 use lunfs_api::request::Provisioning;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{failure_of, refuse, refused};
 use lunfs_client::{background, runtime};
 use lunfs_disks::resize::checked_size;
 use lunfs_format::SIZE_MAX;
@@ -114,11 +115,12 @@ impl NewDisk {
         let (target, size) = (self.target.clone(), self.size);
         let read = move |cancelled: &AtomicBool| image.read(&options, &target, size, cancelled);
         until_signal(signals, read).await.map_err(|why| {
-            anyhow!(
+            let text = format!(
                 "cannot read {shown}: {why:#}; nothing was done, and the partial copy was \
                  deleted{}",
                 advice(&why)
-            )
+            );
+            refused(failure_of(&why).kind, text)
         })
     }
 
@@ -127,7 +129,8 @@ impl NewDisk {
         let wanted = self.size.unwrap_or(needed);
         if wanted < needed {
             let [needed, wanted] = Size::contrasted(needed, wanted);
-            bail!(
+            refuse!(
+                Invalid,
                 "the image has {needed}, more than {wanted}; nothing was done: omit --size, or \
                  shrink the disk afterwards"
             );
@@ -144,7 +147,7 @@ fn warn_of_losses(image: &Image) {
 fn possible_size(size: u64) -> Result<u64> {
     if size > SIZE_MAX {
         let [size, max] = Size::contrasted(size, SIZE_MAX);
-        bail!("invalid size {size}: a disk has at most {max}; nothing was done");
+        refuse!(Invalid, "invalid size {size}: a disk has at most {max}; nothing was done");
     }
     checked_size(size)
 }

@@ -4,10 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_api::request::PARTIAL_SUFFIX;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::require;
 use lunfs_image::blob::Blob;
 use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE};
@@ -59,7 +58,7 @@ pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     partial.as_mut_os_string().push(PARTIAL_SUFFIX);
     let why = format!("{shown} exists; nothing was done: give the name of a new file");
     // Only an early refusal: `publish` replaces no file.
-    ensure!(to.symlink_metadata().is_err(), refused(ErrorKind::Exists, why));
+    require!(to.symlink_metadata().is_err(), Exists, "{why}");
     // A full volume would stall its guests.
     if let Some(on_volume) = resolve::writable_name(to)? {
         Room::of(&on_volume)?.ensure(file.stored())?;

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{reply, request};
 use lunfs_client::disk::{Disk, volume_of};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::{control, location};
 use lunfs_image::detect::driver_of;
 use lunfs_image::given::Purpose;
@@ -26,13 +27,15 @@ fn open(from: &Path, options: &ImportOptions) -> Result<Image> {
     let shown = location::shown(from);
     let prefixes = ["nbd://", "nbd+unix://", "nbd+tcp://", "nbd:"];
     let is_nbd = prefixes.iter().any(|prefix| shown.starts_with(prefix));
-    ensure!(
+    require!(
         is_nbd || Source::by_protocol(from).is_none(),
+        Invalid,
         "only a file or a URL of NBD can be a source; nothing was done"
     );
     match Opened::of(from, options)? {
         Opened::Ready(image) => Ok(image),
-        Opened::Pending(_) => bail!(
+        Opened::Pending(_) => refuse!(
+            Invalid,
             "{shown} is packed, or is remote and not raw, so it must be fetched first; nothing \
              was done"
         ),
@@ -65,8 +68,9 @@ pub fn open_stable(from: &Path, options: &ImportOptions, is_frozen: bool) -> Res
     let image = open(from, options)?;
     let has_times =
         image.graph().is_some_and(|graph| graph.stamps().iter().all(|(_, time)| time.is_some()));
-    ensure!(
+    require!(
         has_times || is_frozen,
+        Invalid,
         "a change of {} would go unnoticed, and mix two states; nothing was done. If nothing \
          writes it until the disk is complete, add --source-is-frozen",
         location::shown(from)
@@ -108,7 +112,8 @@ pub fn moved_vm(disk: &Disk, places: &[PathBuf], is_frozen: bool) -> Result<Opti
 
 fn ensure_off(sign_of_life: Option<String>) -> Result<()> {
     let Some(sign) = sign_of_life else { return Ok(()) };
-    bail!(
+    refuse!(
+        Busy,
         "its VM runs, as {sign} shows. If a crash or a copy has left that file, add \
          --source-is-frozen"
     )
@@ -133,7 +138,8 @@ pub fn other_image(
             ensure_off(sign_of_writer(&dir.sources, &link, is_frozen)?)
         }
         (None, Some(_)) if options.is_alone => Ok(()),
-        (None, Some(_)) => bail!(
+        (None, Some(_)) => refuse!(
+            Invalid,
             "it has no content IDs that tell whether its VM has run since. Give the VM's directory \
              or its descriptor; or add --from-as-is if this image is from before that"
         ),

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::request::{self, ImportReport, Provisioning};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refusal, refuse, require};
 use lunfs_client::job::{self, Display, Found};
 use lunfs_client::{background, control, location};
 use lunfs_mover::job::Pace;
@@ -80,10 +81,10 @@ impl Import {
         match (&job.state, &job.result) {
             (JobState::Done, _) => Ok(()),
             (JobState::Cancelled, Some(left)) if is_signalled() => {
-                bail!("{job} was interrupted by a signal; {left}")
+                refuse!(Failed, "{job} was interrupted by a signal; {left}")
             }
-            (JobState::Failed, Some(why)) => bail!("{why}{next}"),
-            _ => bail!("{}", job::outcome(&job)),
+            (JobState::Failed, Some(why)) => Err(job::failure(&job, format!("{why}{next}"))),
+            _ => refuse!(Failed, "{}", job::outcome(&job)),
         }
     }
 
@@ -115,7 +116,7 @@ impl Import {
         let _follower = pace.follow(vec![self.mount.clone()], |_| true);
         let reach = |offset: u64| {
             percent.store(offset / self.size.div_ceil(100), Ordering::Relaxed);
-            anyhow::ensure!(!cancelled.load(Ordering::Relaxed), "it was cancelled");
+            require!(!cancelled.load(Ordering::Relaxed), Failed, "it was cancelled");
             Ok(())
         };
         let copied = self.image.copy_directly(&disk.handle, &pace, reach);
@@ -147,7 +148,7 @@ impl Import {
                 cancelled
                     .fetch_or(!is_running || signalled.load(Ordering::Relaxed), Ordering::Relaxed);
             }
-            copy.join().unwrap_or_else(|_| Err(anyhow!("the copy has panicked")))
+            copy.join().unwrap_or_else(|_| Err(refusal!(Failed, "the copy has panicked")))
         })
     }
 }
@@ -217,7 +218,10 @@ pub fn ensure_room(needed: u64, volume: &StatVfs) -> Result<()> {
     let free = free_space(volume);
     if needed > free {
         let [needed, free] = Size::contrasted(needed, free);
-        bail!("it needs {needed}, {free} were free; if deleted disks are still being freed, wait");
+        refuse!(
+            NoSpace,
+            "it needs {needed}, {free} were free; if deleted disks are still being freed, wait"
+        );
     }
     Ok(())
 }

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use lunfs_api::source::{VmfsDevice, VmwareDisk, VmwareSource};
+use lunfs_client::failure::{refusal, require};
 use lunfs_image::given::{Given, NoSource, Purpose, open_all};
 use lunfs_image::lun::Identity;
 use lunfs_image::sources::Sources;
@@ -70,7 +71,8 @@ pub fn relocate(disk: &mut VmwareDisk, paths: &[PathBuf], is_frozen: bool) -> Re
             Some(_) => disk.sources.iter_mut().find(|source| id(source) == id(&new)),
             None => disk.sources.get_mut(disk.source),
         };
-        let old = old.with_context(|| format!("{} is no LUN of this disk's source", new.path))?;
+        let old =
+            old.ok_or_else(|| refusal!(Invalid, "{} is no LUN of this disk's source", new.path))?;
         luns.extend(id(&new));
         disk.identity = disk.identity.filter(|_| new.device.is_some());
         *old = VmwareSource { datastore: old.datastore.take(), ..new };
@@ -78,8 +80,9 @@ pub fn relocate(disk: &mut VmwareDisk, paths: &[PathBuf], is_frozen: bool) -> Re
     // The maps on one extent do not fit the data on another of a different time.
     let mut devices = disk.sources.iter().flat_map(|source| &source.device);
     let has_all = devices.all(|device| luns.contains(&device.id));
-    ensure!(
+    require!(
         luns.is_empty() || has_all && is_frozen,
+        Invalid,
         "give all LUNs of the source, as of one instant, and add --source-is-frozen"
     );
     Ok(true)

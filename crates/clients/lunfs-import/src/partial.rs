@@ -7,8 +7,9 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_client::location;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
@@ -24,8 +25,9 @@ pub struct Partial {
 /// Refuses to fill a disk twice.
 pub fn ensure_no_partial(target: &Disk) -> Result<()> {
     let shown = target.partial().shown();
-    ensure!(
+    require!(
         !target.partial().exists()?,
+        Exists,
         "{shown} exists: a job is filling it, or has lost its daemon; nothing was done. If none \
          runs on any host (`lunfs job list`), `lunfs disk delete {shown}` and try again"
     );
@@ -35,8 +37,9 @@ pub fn ensure_no_partial(target: &Disk) -> Result<()> {
 /// Opens the partial disk that the daemon has created with this inode number.
 pub fn open_partial(target: &Disk, inode: u64) -> Result<Partial> {
     let (file, shown) = (target.partial().open(OFlags::WRONLY)?, target.partial().shown());
-    ensure!(
+    require!(
         file.metadata()?.ino() == inode,
+        Failed,
         "{shown} is not the disk that was just created: another process replaced it"
     );
     let handle = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into();

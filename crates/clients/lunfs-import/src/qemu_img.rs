@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, thread};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_sys::kill_on_parent_exit;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
@@ -92,7 +93,7 @@ pub fn reword(mut error: anyhow::Error, edit: impl FnOnce(&str) -> String) -> an
 fn run(Call { mut command, nbdkit }: Call) -> Result<Output> {
     let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     if !output.status.success() {
-        bail!(Failure::of_stderr(&output.stderr, nbdkit));
+        return Err(Failure::of_stderr(&output.stderr, nbdkit).into());
     }
     Ok(output)
 }
@@ -114,8 +115,8 @@ pub fn check(Call { mut command, nbdkit }: Call) -> Result<()> {
     let output = kill_on_parent_exit(&mut command).output().map_err(|e| missing(&command, &e))?;
     match output.status.code() {
         Some(code) if GOOD.contains(&code) => Ok(()),
-        Some(CORRUPT) => bail!("`qemu-img check` finds it damaged"),
-        _ => bail!(Failure::of_stderr(&output.stderr, nbdkit)),
+        Some(CORRUPT) => refuse!(Corrupt, "`qemu-img check` finds it damaged"),
+        _ => Err(Failure::of_stderr(&output.stderr, nbdkit).into()),
     }
 }
 
@@ -140,12 +141,12 @@ pub fn copy(
         (status, listener.join().unwrap_or_default())
     });
     if cancelled.load(Ordering::Relaxed) {
-        bail!("interrupted by a signal");
+        refuse!(Failed, "interrupted by a signal");
     }
     let status = status?;
     if !status.success() {
         let failure = Failure::new(lines, nbdkit);
-        bail!(Failure { message: format!("{failure} ({status})"), ..failure });
+        return Err(Failure { message: format!("{failure} ({status})"), ..failure }.into());
     }
     Ok(())
 }

@@ -16,7 +16,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
+use lunfs_client::failure::refusal;
 use lunfs_image::chain::Graph;
 use lunfs_sys::kill_on_parent_exit;
 use serde_json::{Value, json};
@@ -220,9 +221,9 @@ pub fn missing(command: &Command, error: &std::io::Error) -> anyhow::Error {
     match error.kind() {
         ErrorKind::NotFound if name == "nbdkit" => NbdkitMissing.into(),
         ErrorKind::NotFound => {
-            anyhow!("{name} is not installed (Debian: qemu-utils, Fedora: qemu-img)")
+            refusal!(NotFound, "{name} is not installed (Debian: qemu-utils, Fedora: qemu-img)")
         }
-        _ => anyhow!("{name} cannot be started: {error}"),
+        _ => refusal!(Failed, "{name} cannot be started: {error}"),
     }
 }
 

@@ -9,11 +9,12 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::source::{Description, Origin, Properties, SourceState};
 use lunfs_api::{Call, request};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, volume_of};
+use lunfs_client::failure::require;
 use lunfs_format::xattr::{LINEAGE_XATTR, NEEDED_BY_XATTR};
 use lunfs_sys::text::{decode, hex};
 use lunfs_sys::{HostError, random_bytes};
@@ -150,7 +151,11 @@ pub struct SourceClone {
 impl SourceClone {
     /// Finds it on any mount of this machine, first on that at `point`.
     fn find(point: &Path, path: &str, id: &str) -> Result<Disk> {
-        ensure!(Path::new(path).parent() == Some(Path::new(DIRECTORY)), "it is no source");
+        require!(
+            Path::new(path).parent() == Some(Path::new(DIRECTORY)),
+            Invalid,
+            "it is no source"
+        );
         let mut mounts = control::lunfs_mounts()?;
         mounts.sort_by_key(|mount| mount.point != point);
         // A mount that fails must not hide the others.

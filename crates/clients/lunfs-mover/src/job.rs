@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::reply::{self, JobKind, JobState};
 use lunfs_api::request;
 use lunfs_api::transfer::{Ending, Load, MAKING_WAY, TransferStep};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::{refuse, require};
 use lunfs_sys::run::jobs::saved_job;
 use lunfs_sys::{Mount, locked};
 
@@ -121,9 +122,9 @@ impl Pace {
     pub fn admit(&self, bytes: u64) -> Result<()> {
         loop {
             let (mut state, now) = (self.state(), Instant::now());
-            ensure!(!state.is_cancelled, "the job was cancelled");
+            require!(!state.is_cancelled, Failed, "the job was cancelled");
             if let Some(why) = &state.stopped {
-                bail!("{why}");
+                refuse!(Failed, "{why}");
             }
             let allowed = state.allowed.filter(|_| state.heeds_guests);
             let rate = self.rate.into_iter().chain(allowed).min().filter(|_| !state.is_urgent);

@@ -1,9 +1,10 @@
 //! Brings versions from one disk to another, for a copy or a move.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{History, Peer, Role, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_format::Altered;
 use lunfs_rules::disk_state::Operation;
 use lunfs_rules::limits::OFFLOAD_MAX;
@@ -64,7 +65,7 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
     let (partial, from) = (to.partial(), source.shown());
     reader::sweep(source);
     if !partial.exists()? && is_named_but_unfinished(source, to, kind)? {
-        bail!("{} is complete: repeat the command without --abort", to.shown());
+        refuse!(Invalid, "{} is complete: repeat the command without --abort", to.shown());
     }
     let (history, shown) = (partial.history()?, partial.shown());
     let role = history.role.clone().filter(|role| role.kind == *kind);
@@ -75,20 +76,25 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
         Ok(found.filter(|history| history.id == peer.id))
     };
     let is_ours = peer.path == from || original()?.is_some() || is_blank(&partial, &history)?;
-    ensure!(is_ours, "{shown} is not filled from {from} by this command");
+    require!(is_ours, Invalid, "{shown} is not filled from {from} by this command");
     // With its locks, no move commits any more.
     let job = Job::start(JobKind::Copy, &Disks::Writes(&partial, None), &Options::default())?;
     let prepared = original().and_then(|own| {
         let Some(own) = own else {
-            ensure!(
+            require!(
                 *kind != RoleKind::Incoming || history.versions.is_empty(),
+                Failed,
                 "{from} is gone, so {shown} may be the only copy: `lunfs disk promote --force` \
                  makes that usable, and `lunfs disk delete` removes it"
             );
             return Ok(());
         };
         let has_committed = has_role(&own, &RoleKind::Moved, &history.id);
-        ensure!(!has_committed, "the move of {from} has committed: repeat it without --abort");
+        require!(
+            !has_committed,
+            Invalid,
+            "the move of {from} has committed: repeat it without --abort"
+        );
         // First: after a crash in between, only the target would tell their names.
         source.delete_snapshots(|version| version.name.starts_with(&prefix_for(&history)))
     });
@@ -120,7 +126,11 @@ impl<'a> Mirror<'a> {
         let altered = source.xattr(Altered::NAME)?;
         if altered != target.disk.xattr(Altered::NAME)? {
             let role = source.history()?.role;
-            ensure!(role.is_none_or(|role| role.kind != RoleKind::Moved), "it has just moved");
+            require!(
+                role.is_none_or(|role| role.kind != RoleKind::Moved),
+                Failed,
+                "it has just moved"
+            );
             // A mend or a repair has changed what may have been copied. After a crash before the
             // attribute is set, the next attempt starts over too.
             if !target.state()?.is_empty() {
@@ -154,7 +164,7 @@ impl<'a> Mirror<'a> {
         let History { id, versions: mut all, .. } = self.source.history()?;
         let own = self.target.disk.history()?;
         let peer = own.role.and_then(|role| role.peer).unwrap_or_default();
-        ensure!(peer.id == id, "another disk has taken the name {}", self.source.shown());
+        require!(peer.id == id, Exists, "another disk has taken the name {}", self.source.shown());
         // The clocks of hosts may differ.
         all.retain(|version| version != last);
         let is_wanted =
@@ -187,7 +197,7 @@ impl<'a> Mirror<'a> {
             carry(&self.target.disk, std::slice::from_ref(&delta.version))?;
         }
         let is_unaltered = self.source.xattr(Altered::NAME)? == self.altered;
-        ensure!(is_unaltered, "{} was mended meanwhile", self.source.shown());
+        require!(is_unaltered, Failed, "{} was mended meanwhile", self.source.shown());
         self.target.reset_to(last)
     }
 

@@ -11,7 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_sys::text::hex;
 use lunfs_sys::{kill_on_parent_exit, locked, random_bytes};
 
@@ -112,7 +113,7 @@ impl Server {
             Ok(())
         };
         self.with(|connection| connection.request(0, READ, at..at + len as u64, &mut take))?;
-        ensure!(covered == len, "the server has sent {covered} of {len} bytes");
+        require!(covered == len, Failed, "the server has sent {covered} of {len} bytes");
         Ok(())
     }
 
@@ -189,7 +190,7 @@ impl Connection {
             match word(&head, 3)? {
                 1 => return Ok(replies),
                 kind if kind >> 31 == 0 => replies.push(payload),
-                _ => bail!("the server refuses: {}", String::from_utf8_lossy(&payload)),
+                _ => refuse!(Failed, "the server refuses: {}", String::from_utf8_lossy(&payload)),
             }
         }
     }
@@ -199,7 +200,7 @@ impl Connection {
         let mut head = [0; 20];
         self.0.read_exact(&mut head).context("qemu-nbd has ended")?;
         let len = word(&head, 4)?;
-        ensure!(len <= CHUNK_MAX, "a reply is too long");
+        require!(len <= CHUNK_MAX, Failed, "a reply is too long");
         let mut payload = vec![0; len as usize];
         self.0.read_exact(&mut payload)?;
         Ok((head, payload))
@@ -219,11 +220,12 @@ impl Connection {
         )?;
         loop {
             let (head, payload) = self.receive()?;
-            ensure!(word(&head, 0)? == 0x668e_33ef, "a reply is not structured");
+            require!(word(&head, 0)? == 0x668e_33ef, Failed, "a reply is not structured");
             let (is_last, kind) = (word(&head, 1)? >> 16 & 1 == 1, word(&head, 1)? as u16);
             match kind {
                 0 => {}
-                0x8000.. => bail!(
+                0x8000.. => refuse!(
+                    Failed,
                     "at offset {}: {}",
                     range.start,
                     std::io::Error::from_raw_os_error(word(&payload, 0)?.cast_signed())

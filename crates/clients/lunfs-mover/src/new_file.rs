@@ -5,7 +5,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_sys::text::encode;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -37,7 +38,7 @@ pub fn create<T>(path: &Path, write: impl FnOnce(&File) -> Result<T>) -> Result<
 /// On NFS, only this check keeps the rename from replacing a file.
 fn ensure_free(path: &Path) -> Result<()> {
     match path.symlink_metadata() {
-        Ok(_) => bail!("{} exists, and is left as it is", encode(path)),
+        Ok(_) => refuse!(Exists, "{} exists, and is left as it is", encode(path)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| format!("cannot create {}", encode(path))),
     }

@@ -7,10 +7,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_absent, refused};
+use lunfs_client::failure::{is_absent, refuse};
 use lunfs_sys::text::encode;
 
 /// The start of an image that has those names.
@@ -105,7 +104,7 @@ pub fn ensure_same_files(needed: &[PathBuf], source: &Disk, to: &Disk) -> Result
                 source.shown(),
                 encode(name)
             );
-            bail!(refused(ErrorKind::Invalid, why));
+            refuse!(Invalid, "{why}");
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 
 use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_format::{BLOCK, is_blank};
 use lunfs_sys::locked;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -148,7 +149,7 @@ pub fn read(from: &File, at: u64, bytes: &mut [u8]) -> Result<()> {
     // A mount refuses a direct read of the first byte alone, by which QEMU probes the alignment.
     if let (0, [only]) = (at, &mut *bytes) {
         let mut two = [0; 2];
-        anyhow::ensure!(from.read_at(&mut two, 0)? > 0, "the file is empty");
+        require!(from.read_at(&mut two, 0)? > 0, Failed, "the file is empty");
         *only = two[0];
         return Ok(());
     }

@@ -11,14 +11,14 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{ChangedRun, MappedRun, Page};
 use lunfs_api::source::{Answer, Ask};
 use lunfs_api::transfer::{Scratch, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, unique};
-use lunfs_client::failure::{failure_of, is_refused_by};
+use lunfs_client::failure::{failure_of, is_refused_by, refuse, require};
 use lunfs_format::Altered;
 use lunfs_rules::disk_state::Condition;
 use lunfs_sys::locked;
@@ -94,9 +94,9 @@ impl Hold {
         stream.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;
         let Answer { has_failed, len, .. } = Answer::decode(&head);
         if has_failed {
-            bail!(std::io::read_to_string(stream.take(len))?);
+            refuse!(Failed, "{}", std::io::read_to_string(stream.take(len))?);
         }
-        ensure!(len == bytes.len() as u64, "the snapshot ends there");
+        require!(len == bytes.len() as u64, Failed, "the snapshot ends there");
         Ok(stream.read_exact(bytes)?)
     }
 }
@@ -139,7 +139,7 @@ fn open_clone(disk: &Disk, snapshot: &str, damage: Damage) -> Result<(Option<(Fi
             }
         }
     }
-    bail!("another process keeps deleting the files {PREFIX}* beside {}", disk.shown())
+    refuse!(Failed, "another process keeps deleting the files {PREFIX}* beside {}", disk.shown())
 }
 
 fn piece(run: Result<ChangedRun>) -> Result<Piece> {
@@ -201,7 +201,11 @@ pub(crate) fn mapped<'a>(
 /// Follows each request by name: another disk or snapshot may have taken that.
 fn ensure_same(disk: &Disk, version: &Version) -> Result<()> {
     let name = &version.name;
-    ensure!(disk.version(name)? == *version, "the snapshot {name:?} has just been replaced");
+    require!(
+        disk.version(name)? == *version,
+        Failed,
+        "the snapshot {name:?} has just been replaced"
+    );
     Ok(())
 }
 

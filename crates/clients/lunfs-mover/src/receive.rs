@@ -5,12 +5,12 @@
 
 use std::io::Read;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{Role, RoleKind, Traits, TransferStep, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_refused_by, is_reply};
+use lunfs_client::failure::{is_refused_by, is_reply, refuse, require};
 use lunfs_format::xattr::{
     LINEAGE_XATTR, ORIGINAL_XATTR, SHARED_XATTR, THICK_XATTR, TOGETHER_XATTR,
 };
@@ -66,7 +66,8 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
     let disk = if is_new { to.partial() } else { to.clone() };
     let first = first.context("the stream is empty")?;
     if !disk.exists()? && (first.base.is_some() || first.offset > 0) {
-        bail!(
+        refuse!(
+            Invalid,
             "{} does not exist, and the stream only has changes: send all of it first",
             to.shown()
         );
@@ -210,8 +211,9 @@ pub fn common_snapshot(replicas: &[Disk], wanted: Option<&str>) -> Result<String
     // A user who names a snapshot may go back.
     for (replica, last) in replicas.iter().zip(&candidates).filter(|_| wanted.is_none()) {
         let behind = candidates.iter().position(|name| *name == common).expect("it is one of them");
-        ensure!(
+        require!(
             !has_concluded_since(replica, last, &common)?,
+            Invalid,
             "{} was no longer replicated with {}, which would go back to {common}; nothing was \
              done: leave out a disk that the VM has lost",
             replicas[behind].shown(),
@@ -235,8 +237,9 @@ fn has_concluded_since(replica: &Disk, last: &str, earlier: &str) -> Result<bool
 fn ensure_whole_vm(disk: &Disk, last: Version) -> Result<Version> {
     let Some(whole) = disk.xattr(TOGETHER_XATTR)? else { return Ok(last) };
     let (whole, shown) = (String::from_utf8_lossy(&whole), disk.shown());
-    ensure!(
+    require!(
         last.name == whole || !last.name.starts_with(REPLICATED),
+        Invalid,
         "the other disks of its VM may lack the last snapshot of {shown}; nothing was done: name \
          all of them in one `lunfs disk promote`, or promote {shown}@{whole}"
     );
@@ -266,7 +269,8 @@ fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
     };
     let (versions, shown) = (disk.history()?.versions, disk.shown());
     match versions.iter().skip_while(|version| version.name != name).skip(1).find(is_users) {
-        Some(Version { name: newer, .. }) => bail!(
+        Some(Version { name: newer, .. }) => refuse!(
+            Invalid,
             "{shown} has received {name} last, but also has the newer {newer}: send a new one, or \
              choose with `lunfs disk promote {shown}@NAME`"
         ),
@@ -278,8 +282,9 @@ fn apply(target: &mut Target<'_>, begin: Begin, stream: &mut Reader<impl Read>) 
     let is_patch = begin.is_supplement();
     let Begin { lineage, version, base, offset, space, .. } = begin;
     let (job, pace) = (target.job, &target.job.pace);
-    ensure!(
+    require!(
         lineage == target.lineage,
+        Invalid,
         "the stream is of another disk. If that is a second disk of this name, give it another \
          replica. Only if it has replaced the original, send all of it with --new-source"
     );

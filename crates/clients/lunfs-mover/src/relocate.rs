@@ -16,12 +16,12 @@ use std::fs;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::transfer::{self, History, Role, RoleKind};
 use lunfs_api::{ErrorKind, Request, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, is_refused_by, is_reply, refused};
+use lunfs_client::failure::{failure_of, is_refused_by, is_reply, refuse, refused, require};
 use lunfs_format::xattr::PREDECESSOR_XATTR;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
@@ -103,7 +103,7 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
     if let Some(old) = predecessor_of(source, &history)? {
         // A disk that moves back has taken the place of the link that the command names.
         let (from, shown) = (old.shown(), source.shown());
-        ensure!(shown == to.shown(), "{shown} is moving from {from}: finish that first");
+        require!(shown == to.shown(), Busy, "{shown} is moving from {from}: finish that first");
         return relocate(&MoveRequest { source: &old, ..*order }, options);
     }
     match &history.role {
@@ -112,16 +112,14 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
             return Ok(Summary { warning: finish(order, false)?, ..Summary::default() });
         }
         _ if source.shown() == to.shown() => {
-            bail!(refused(
-                ErrorKind::Exists,
-                format!("{} exists, and is that disk already", to.shown())
-            ))
+            refuse!(Exists, "{} exists, and is that disk already", to.shown())
         }
         _ => link::ensure_free(to, source)?,
     }
     let volume_of = |disk: &Disk| disk.call(request::Info).map(|info| info.properties.volume);
-    ensure!(
+    require!(
         volume_of(source)? != volume_of(to)?,
+        Invalid,
         "both are on one volume, within which `mv` moves a disk"
     );
     match check(source, order.assume_reconnect) {

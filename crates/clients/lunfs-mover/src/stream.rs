@@ -13,9 +13,10 @@
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use crc32c::crc32c;
 use lunfs_api::transfer::{Traits, Version};
+use lunfs_client::failure::{refuse, require};
 use lunfs_format::SIZE_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -109,8 +110,9 @@ impl Change {
     /// Its bytes, if they are those that were sent.
     pub fn checked(&self) -> Result<&[u8]> {
         let at = self.piece.at;
-        ensure!(
+        require!(
             crc32c(&self.bytes) == self.checksum,
+            Invalid,
             "the stream is damaged in the data for offset {at}"
         );
         Ok(&self.bytes)
@@ -194,8 +196,16 @@ impl<R: Read> Reader<R> {
     pub fn new(from: R) -> Result<Reader<R>> {
         let mut reader = Reader { from, link: Link::default(), position: 0, rest: 0..0 };
         let signature = reader.bytes(SIGNATURE.len() as u64)?;
-        ensure!(signature[..7] == SIGNATURE[..7], "the input is no stream of `lunfs send`");
-        ensure!(signature == SIGNATURE, "the stream is damaged, or needs a later version of lunfs");
+        require!(
+            signature[..7] == SIGNATURE[..7],
+            Invalid,
+            "the input is no stream of `lunfs send`"
+        );
+        require!(
+            signature == SIGNATURE,
+            Invalid,
+            "the stream is damaged, or needs a later version of lunfs"
+        );
         Ok(reader)
     }
 
@@ -204,13 +214,21 @@ impl<R: Read> Reader<R> {
         let frame = match self.frame()? {
             (BEGIN, frame) => frame,
             (END, _) => return Ok(None),
-            _ => bail!("the stream is invalid: no snapshot begins before byte {}", self.position),
+            _ => refuse!(
+                Invalid,
+                "the stream is invalid: no snapshot begins before byte {}",
+                self.position
+            ),
         };
         let begin: Begin =
             serde_json::from_slice(frame.checked()?).context("the stream is invalid")?;
         let Version { size, created: (_, nanos), .. } = begin.version;
         let is_valid = size <= SIZE_MAX && begin.offset <= size && nanos < 1_000_000_000;
-        ensure!(is_valid, "the stream is invalid: a snapshot has an impossible size or time");
+        require!(
+            is_valid,
+            Invalid,
+            "the stream is invalid: a snapshot has an impossible size or time"
+        );
         self.rest = begin.offset..size;
         Ok(Some(begin))
     }
@@ -220,13 +238,21 @@ impl<R: Read> Reader<R> {
         let change = match self.frame()? {
             (DATA | ZERO, change) => change,
             (COMMIT, _) => return Ok(None),
-            _ => bail!("the stream is invalid: a snapshot is open at byte {}", self.position),
+            _ => refuse!(
+                Invalid,
+                "the stream is invalid: a snapshot is open at byte {}",
+                self.position
+            ),
         };
         let Piece { at, len, .. } = change.piece;
         let is_inside = at >= self.rest.start
             && len > 0
             && at.checked_add(len).is_some_and(|end| end <= self.rest.end);
-        ensure!(is_inside, "the stream is invalid: {len} bytes at offset {at} are out of place");
+        require!(
+            is_inside,
+            Invalid,
+            "the stream is invalid: {len} bytes at offset {at} are out of place"
+        );
         self.rest.start = at + len;
         Ok(Some(change))
     }
@@ -244,7 +270,11 @@ impl<R: Read> Reader<R> {
         {
             checksums.extend(part.checksums);
             let fit = checksums.len() as u64 <= version.size.div_ceil(Checksum::EXTENT);
-            ensure!(fit && self.change()?.is_none(), "the stream is invalid in its checksums");
+            require!(
+                fit && self.change()?.is_none(),
+                Invalid,
+                "the stream is invalid in its checksums"
+            );
             next = self.begin()?;
         }
         Ok(Trailer { checksums, next })
@@ -254,18 +284,21 @@ impl<R: Read> Reader<R> {
         let (position, header) = (self.position, self.bytes(HEADER as u64)?);
         let word = |at: usize| u32::from_le_bytes(header.as_chunks().0[at]);
         let long = |at: usize| u64::from_le_bytes(header.as_chunks().0[at]);
-        ensure!(
+        require!(
             crc32c(&header[..HEADER - 4]) == word(8),
+            Invalid,
             "the stream is damaged at byte {position}"
         );
-        ensure!(
+        require!(
             self.link == Link { number: word(0), previous: word(1) },
+            Invalid,
             "the stream is out of order at byte {position}: a part is missing, repeated or foreign"
         );
         self.link = Link { number: word(0).wrapping_add(1), previous: word(8) };
         let piece = Piece { at: long(2), len: long(3), has_data: matches!(word(2), BEGIN | DATA) };
-        ensure!(
+        require!(
             piece.data() <= PIECE,
+            Invalid,
             "the stream is invalid: the frame at byte {position} is too long"
         );
         Ok((word(2), Change { piece, bytes: self.bytes(piece.data())?, checksum: word(3) }))
@@ -275,7 +308,7 @@ impl<R: Read> Reader<R> {
         let mut bytes = vec![0; usize::try_from(len)?];
         match self.from.read_exact(&mut bytes) {
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
-                bail!("the stream is truncated after {} bytes", self.position)
+                refuse!(Invalid, "the stream is truncated after {} bytes", self.position)
             }
             read => read.context("cannot read the stream")?,
         }

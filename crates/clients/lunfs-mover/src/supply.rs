@@ -7,9 +7,10 @@ use std::path::Path;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_api::source::{Answer, Ask, Description};
 use lunfs_client::control;
+use lunfs_client::failure::require;
 use lunfs_format::is_blank;
 use lunfs_rules::limits::PIECE;
 use lunfs_sys::locked;
@@ -103,7 +104,7 @@ impl Daemon {
 
 fn piece(image: &dyn Image, at: u64, buffer: &mut Vec<u8>) -> Result<Answer> {
     let size = image.size();
-    ensure!(at < size, "it has only {size} bytes");
+    require!(at < size, Failed, "it has only {size} bytes");
     let (end, mut zeroes_end) = (size.min(at + PIECE), image.zeroes_end(at)?);
     if zeroes_end < end {
         buffer.resize((end - at) as usize, 0);

@@ -11,10 +11,11 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_api::transfer::{History, Pending, Role, RoleKind, TargetChange, Version};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_format::xattr::LINEAGE_XATTR;
 use rustix::fs::OFlags;
 
@@ -46,7 +47,10 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
     }
     let peer = disk.history()?.role.and_then(|role| role.peer);
     let from = peer.map(|peer| format!(", from {}", peer.path)).unwrap_or_default();
-    bail!("{shown} belongs to other work{from}: finish that, or `lunfs disk delete {shown}`")
+    refuse!(
+        Exists,
+        "{shown} belongs to other work{from}: finish that, or `lunfs disk delete {shown}`"
+    )
 }
 
 /// Whether a disk is as `create` leaves it before it has set the role.
@@ -140,7 +144,7 @@ impl<'a> Target<'a> {
         let (role, inode) = self.prepare(delta)?;
         self.change(TargetChange::Admit)?;
         let file = self.disk.open(OFlags::WRONLY | OFlags::DIRECT)?;
-        ensure!(file.metadata()?.ino() == inode, "{} was replaced", self.disk.shown());
+        require!(file.metadata()?.ino() == inode, Failed, "{} was replaced", self.disk.shown());
         let opened = OpenTarget {
             file,
             is_zeroed: delta.base.is_none() && delta.offset == 0,
@@ -171,11 +175,12 @@ impl<'a> Target<'a> {
         if let Some(Version { name, .. }) =
             base.as_ref().filter(|base| !own.contains(&id_of(&self.lineage, base)))
         {
-            bail!("{shown} lacks the snapshot {name:?}, on which this one builds");
+            refuse!(Invalid, "{shown} lacks the snapshot {name:?}, on which this one builds");
         }
         let name = &version.name;
-        ensure!(
+        require!(
             history.versions.iter().all(|other| other.name != *name),
+            Exists,
             "{shown} has another snapshot {name:?}: delete that first, if need be with --force"
         );
         let id = |version| id_of(&self.lineage, version);
@@ -183,7 +188,7 @@ impl<'a> Target<'a> {
         if *offset > 0 {
             let has = role.pending.clone().filter(|pending| pending.offset >= *offset);
             let fits = has.is_some_and(|pending| Pending { offset: 0, ..pending } == begun);
-            ensure!(fits, "{shown} lacks the first part of the snapshot {name:?}");
+            require!(fits, Invalid, "{shown} lacks the first part of the snapshot {name:?}");
             return Ok((role, history.inode));
         }
         (role.current, role.pending) = (current_of(&self.lineage, &history).map(id), Some(begun));
@@ -225,7 +230,7 @@ impl<'a> Target<'a> {
     pub(crate) fn start_over(&mut self) -> Result<()> {
         let role = self.disk.history()?.role.context("the disk has been promoted")?;
         let is_unfinished = matches!(role.kind, RoleKind::Copying | RoleKind::Incoming);
-        ensure!(is_unfinished, "{} is no unfinished copy", self.disk.shown());
+        require!(is_unfinished, Invalid, "{} is no unfinished copy", self.disk.shown());
         self.equals = None;
         self.set_role(&Role { current: None, pending: None, is_complete: false, ..role })?;
         self.disk.delete_snapshots(|_| true)

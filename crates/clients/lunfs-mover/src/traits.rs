@@ -4,11 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::transfer::Traits;
 use lunfs_api::{Call, request};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_format::xattr::{
     CONVERSION_XATTR, IMPORTED_VM_XATTR, IMPORTED_XATTR, SHARED_XATTR, THICK_XATTR,
 };
@@ -129,7 +130,11 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
         if found.thick != Some(true) {
             return Ok(());
         }
-        ensure!(found.snapshots.is_empty() || was_allocated, "its snapshots hold its space");
+        require!(
+            found.snapshots.is_empty() || was_allocated,
+            NoSpace,
+            "its snapshots hold its space"
+        );
         // The deleted snapshots of the transfer hold its data until then.
         run_job(disk, request::StartMerge { path: disk.path() })?;
         let found = describe()?;
@@ -163,8 +168,9 @@ pub fn stay_thick(disk: &Disk) -> Result<()> {
     let (needed, volume) = (found.size - found.allocated, disk.space()?);
     let left = volume.f_blocks / 100 * LEFT_PERCENT * volume.f_frsize;
     let volume = disk.space_for(needed + left)?;
-    ensure!(
+    require!(
         volume.f_bavail * volume.f_frsize >= needed + left,
+        NoSpace,
         "its size again would leave less than {LEFT_PERCENT} % of the volume"
     );
     let before = modified(disk)?;
@@ -194,6 +200,6 @@ pub(crate) fn run_job(disk: &Disk, start: impl Call<Reply = Job>) -> Result<()> 
         std::thread::sleep(JOB_POLL);
         job = disk.call(request::Job { id: job.id })?;
     }
-    ensure!(job.state == JobState::Done, "{}", job.result.unwrap_or_default());
+    require!(job.state == JobState::Done, Failed, "{}", job.result.unwrap_or_default());
     Ok(())
 }

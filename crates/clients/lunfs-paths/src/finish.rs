@@ -6,10 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_api::transfer::RoleKind;
 use lunfs_client::disk::{Disk, call};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::records::Records;
 use lunfs_client::wait::poll;
 use lunfs_mover::job::Options;
@@ -86,7 +87,7 @@ pub fn keeps_name(source: &Disk, to: &Disk) -> Result<bool> {
 pub fn disk_on(member: &Member, name: &Path) -> Result<Disk> {
     let disk = Disk::named(&member.point.join(name))?;
     let is_there = disk.mount.is(member.mount()?) && disk.path() == encode(name);
-    ensure!(is_there, "{} now leads to {}", encode(member.point.join(name)), disk.shown());
+    require!(is_there, Failed, "{} now leads to {}", encode(member.point.join(name)), disk.shown());
     Ok(disk)
 }
 
@@ -101,7 +102,7 @@ pub fn finish_disk(source: &Disk, to: &Disk, keeps_name: bool) -> Result<()> {
     let host = source.call(request::Lease { holds: None })?.host;
     // Its guest waits there, and would find the new disk in other hands.
     if let Some(other) = users_of(source)?.iter().find(|user| **user != host) {
-        bail!("host {other} still uses it: repeat the command of the move there");
+        refuse!(Busy, "host {other} still uses it: repeat the command of the move there");
     }
     repeat_move(source, to, keeps_name)?.inspect(|warning| errln!("{}: {warning}", to.shown()));
     Ok(())
@@ -110,7 +111,7 @@ pub fn finish_disk(source: &Disk, to: &Disk, keeps_name: bool) -> Result<()> {
 /// Runs the last steps of a committed move, which delete its source. Returns a warning.
 fn repeat_move(source: &Disk, to: &Disk, keeps_name: bool) -> Result<Option<String>> {
     // The mover would begin a new move of any other disk.
-    let begin = &|| bail!("{} is no longer the source of a move", source.shown());
+    let begin = &|| refuse!(Invalid, "{} is no longer the source of a move", source.shown());
     let request =
         MoveRequest { source, to, pause_max: GRACE, assume_reconnect: false, keeps_name, begin };
     if !has_moved(source)? {
@@ -131,7 +132,7 @@ pub fn usable(path: &Path) -> Result<PathBuf> {
         if attempts == ATTEMPTS {
             let what = format!("the move of {} is unfinished", encode(path));
             last.context(what.clone())?;
-            bail!(what);
+            refuse!(Failed, "{what}");
         }
         let [from, to] = [source, volume].map(|id| named.pool.member(&id).expect("it is a member"));
         if last.is_err() {

@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::control;
-use lunfs_client::failure::if_found;
+use lunfs_client::failure::{if_found, refuse, require};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::trusted_path::is_trusted;
@@ -111,15 +111,16 @@ fn follow(pools: &[Pool], path: &Path) -> Result<Option<Located>> {
         next = root.join(target).join(name.strip_prefix(&at)?).components().collect();
         last = Some(located);
     }
-    bail!("{} leads through too many symbolic links", encode(path))
+    refuse!(Invalid, "{} leads through too many symbolic links", encode(path))
 }
 
 /// As in `trusted_path`, a user's link may lead only to that user's files.
 fn trusted(found: Option<Located>, link_owners: &[u32]) -> Result<Option<Located>> {
     if let Some(Located { path, .. }) = found.as_ref().filter(|_| !link_owners.is_empty()) {
         let owner = fs::metadata(path)?.uid();
-        ensure!(
+        require!(
             link_owners.iter().all(|uid| *uid == owner),
+            Denied,
             "{} is reached by a symbolic link of another user; give the path without the link",
             encode(path)
         );
@@ -150,7 +151,7 @@ fn names_of(pools: &[Pool], path: &Path) -> Result<Vec<Named>> {
     if let Some((pool, name)) = spelled(path)
         && let Some(found) = by_name(pools, pool, path)?
     {
-        ensure!(tree::is_name(name), "{} is no valid name in a pool", encode(path));
+        require!(tree::is_name(name), Invalid, "{} is no valid name in a pool", encode(path));
         let root = found.path(Path::new("")).components().collect();
         return Ok(vec![Named { pool: found.clone(), root, name: name.into() }]);
     }
@@ -179,12 +180,13 @@ fn by_name<'p>(pools: &'p [Pool], name: &str, path: &Path) -> Result<Option<&'p 
     let twice = |what| Unresolved::Duplicate(format!("/@{name} is the name of a pool and {what}"));
     match Vec::from_iter(pools.iter().filter(|pool| pool.record.name == name))[..] {
         [] if Path::new(&format!("/@{name}")).exists() => Ok(None),
-        [] => bail!(Unresolved::Unreachable(format!(
+        [] => Err(Unresolved::Unreachable(format!(
             "this machine reaches no member of a pool called {name}; see `lunfs pool list`"
-        ))),
-        [_] if control::containing_mount(path)?.is_some() => bail!(twice("of a mount")),
+        ))
+        .into()),
+        [_] if control::containing_mount(path)?.is_some() => Err(twice("of a mount").into()),
         [only] => Ok(Some(only)),
-        _ => bail!(twice("of a second one")),
+        _ => Err(twice("of a second one").into()),
     }
 }
 
@@ -204,14 +206,15 @@ fn find(pools: &[Pool], path: &Path) -> Result<Option<(Located, NameState)>> {
         ([], Some(missing)) if !has_rival => Err(missing),
         ([], _) => Ok(None),
         ([(_, state)], _) if !has_rival || *state == NameState::Directory => Ok(found.pop()),
-        ([.., (last, _)], _) => bail!(Unresolved::Duplicate(format!(
+        ([.., (last, _)], _) => Err(Unresolved::Duplicate(format!(
             "{} names two files, since the pool {} has had a member there, and has {}: rename one, \
              or use {}",
             encode(path),
             last.named.pool.record.name,
             encode(&last.path),
             encode(last.named.pool.path(&last.named.name)),
-        ))),
+        ))
+        .into()),
     }
 }
 
@@ -223,11 +226,12 @@ fn is_taken(path: &Path, named: &Named) -> Result<bool> {
     };
     let name = mount.root.join(path.strip_prefix(&mount.point)?);
     match exact_state(&mount, name.strip_prefix("/")?) {
-        Err(why) if named.is_former() => bail!(Unresolved::Unreachable(format!(
+        Err(why) if named.is_former() => Err(Unresolved::Unreachable(format!(
             "the volume at {} {why}, and may have {} too: mount it again, or unmount it",
             encode(&mount.point),
             encode(path)
-        ))),
+        ))
+        .into()),
         // A member that is down does not keep back the files that have left it.
         state => Ok(state.is_ok_and(|state| state != NameState::Absent)),
     }
@@ -268,20 +272,26 @@ impl Named {
         let (at, from) = match judge(&states) {
             Verdict::At(at) => (at, None),
             Verdict::Moving { from, to } => (to, Some(from)),
-            Verdict::Missing => bail!(Unresolved::Missing(format!(
-                "cannot find {shown}: no member of the pool {} has it",
-                pool.record.name
-            ))),
+            Verdict::Missing => {
+                return Err(Unresolved::Missing(format!(
+                    "cannot find {shown}: no member of the pool {} has it",
+                    pool.record.name
+                ))
+                .into());
+            }
             Verdict::Unreachable(at) => {
                 let NameState::Down(why) = &states[at] else { unreachable!("that member is down") };
                 let why = format!("{shown} is unreachable: the member {} {why}", on(at));
-                bail!(Unresolved::Unreachable(why))
+                return Err(Unresolved::Unreachable(why).into());
             }
-            Verdict::Duplicate(first, second) => bail!(Unresolved::Duplicate(format!(
-                "{shown} names two files, on {} and on {}: rename or delete one of them there",
-                on(first),
-                on(second)
-            ))),
+            Verdict::Duplicate(first, second) => {
+                return Err(Unresolved::Duplicate(format!(
+                    "{shown} names two files, on {} and on {}: rename or delete one of them there",
+                    on(first),
+                    on(second)
+                ))
+                .into());
+            }
         };
         let unfinished = from.map(|from| Unfinished {
             volume: pool.members[from].volume.clone(),

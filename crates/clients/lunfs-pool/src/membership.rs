@@ -12,7 +12,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refusal, refuse, require};
 use lunfs_client::records::Records;
 use lunfs_client::wait::poll;
 use lunfs_sys::text::{encode, hex};
@@ -57,8 +58,9 @@ struct Change {
 pub fn name(text: &str) -> Result<String> {
     let text = text.strip_prefix("/@").map_or(text, |name| name.trim_end_matches('/'));
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-    ensure!(
+    require!(
         is_plain && text.len() <= NAME_MAX && text.starts_with(|c: char| c.is_alphanumeric()),
+        Invalid,
         "a name has up to {NAME_MAX} letters, digits and ._-, and starts with a letter or a digit"
     );
     Ok(text.into())
@@ -69,15 +71,20 @@ pub fn called(pools: Vec<Pool>, name: &str) -> Result<Pool> {
     let name = name.trim_start_matches("/@").trim_end_matches('/');
     let mut found =
         pools.into_iter().filter(|pool| pool.record.name == name && !pool.members.is_empty());
-    let first = found.next().with_context(|| format!("this machine knows no pool {name}"))?;
-    ensure!(found.next().is_none(), "two pools are called {name}: remove the members of one");
+    let first =
+        found.next().ok_or_else(|| refusal!(NotFound, "this machine knows no pool {name}"))?;
+    require!(
+        found.next().is_none(),
+        Exists,
+        "two pools are called {name}: remove the members of one"
+    );
     Ok(first)
 }
 
 fn wait_for_lock(mount: &Mount, name: &str, is_shared: bool) -> Result<(Records<Label>, File)> {
     let records = Records::create(mount)?;
     let Some(lock) = poll(LOCK_TIMEOUT, || records.try_lock(name, is_shared).transpose()) else {
-        bail!("another command is changing the pool of {}; try again", encode(&mount.point))
+        refuse!(Busy, "another command is changing the pool of {}; try again", encode(&mount.point))
     };
     Ok((records, lock?))
 }
@@ -121,11 +128,11 @@ fn change<G>(
         memory::note(&new);
         return Ok(new);
     }
-    bail!("the members of the pool keep changing; nothing was done")
+    refuse!(Busy, "the members of the pool keep changing; nothing was done")
 }
 
 fn volume_at<'s>(survey: &'s Survey, point: &Path) -> Result<(Mount, &'s Volume)> {
-    survey.at(point).map_err(|why| anyhow!("the volume at {} {why}", encode(point)))
+    survey.at(point).map_err(|why| refusal!(Failed, "the volume at {} {why}", encode(point)))
 }
 
 /// Adds one volume to `old`, unless it is a member.
@@ -134,21 +141,29 @@ fn joining(survey: &Survey, old: Pool, point: &Path) -> Result<Change> {
     let point = encode(point);
     let binding = label.as_ref().filter(|label| label.is_binding());
     if let Some(label) = binding.filter(|label| label.pool.id != old.record.id) {
-        bail!("{point} belongs to the pool {}: `lunfs pool remove` it first", label.pool.name);
+        refuse!(
+            Exists,
+            "{point} belongs to the pool {}: `lunfs pool remove` it first",
+            label.pool.name
+        );
     }
     let known = old.record.members.iter().find(|entry| entry.volume == *identity);
     if let Some(known) = known.filter(|entry| entry.point != point) {
-        bail!("the volume at {point} is a member already, at {}", known.point);
+        refuse!(Exists, "the volume at {point} is a member already, at {}", known.point);
     }
     let entry = Entry { volume: identity.clone(), point, is_draining: false };
     let new = old.record.next(|record| record.members.extend(known.is_none().then_some(entry)));
-    ensure!(new.members.len() <= MEMBERS_MAX, "a pool has at most {MEMBERS_MAX} members");
+    require!(new.members.len() <= MEMBERS_MAX, Invalid, "a pool has at most {MEMBERS_MAX} members");
     Ok(Change { old, new, others: [(identity.clone(), mount)].into() })
 }
 
 /// Founds a pool with the first volume, and adds the others.
 pub fn create(name: &str, points: &[PathBuf]) -> Result<Record> {
-    ensure!(!Path::new(&format!("/@{name}")).exists(), "/@{name} exists: choose another name");
+    require!(
+        !Path::new(&format!("/@{name}")).exists(),
+        Exists,
+        "/@{name} exists: choose another name"
+    );
     let record = Record { id: hex(&random_bytes::<16>()), name: name.into(), ..Record::default() };
     let pool_in = |survey: &Survey| {
         let mut pools = survey.pools().into_iter().filter(|pool| !pool.members.is_empty());
@@ -156,7 +171,11 @@ pub fn create(name: &str, points: &[PathBuf]) -> Result<Record> {
             return Ok(Pool { record: record.clone(), members: Vec::new(), is_split: false });
         };
         let is_repeated = found.members.iter().all(|member| points.contains(&member.point));
-        ensure!(is_repeated, "the pool {name} exists; `lunfs pool add` gives it more members");
+        require!(
+            is_repeated,
+            Exists,
+            "the pool {name} exists; `lunfs pool add` gives it more members"
+        );
         Ok(found)
     };
     join_all(&pool_in, points)
@@ -220,8 +239,9 @@ fn ensure_distinct(mounts: &BTreeMap<String, Mount>, old: &Record) -> Result<()>
         }
     }
     let (count, shown) = (clashes.len(), clashes[..clashes.len().min(SHOWN_MAX)].join("; "));
-    ensure!(
+    require!(
         count == 0,
+        Exists,
         "a name may exist once in a pool, and {count} collide: {shown}. If one is a link that a \
          move has left (`ls -l` tells), delete only that link: the pool does its job"
     );
@@ -237,7 +257,11 @@ pub fn set_draining(pool: &Pool, volumes: &[String], is_draining: bool) -> Resul
             chosen.for_each(|entry| entry.is_draining = is_draining);
         });
         let has_target = !is_draining || new.members.iter().any(|entry| !entry.is_draining);
-        ensure!(has_target, "no member would be left to take the files: `lunfs pool add` one");
+        require!(
+            has_target,
+            Invalid,
+            "no member would be left to take the files: `lunfs pool add` one"
+        );
         Ok(Change { old, new, others: BTreeMap::new() })
     };
     change(decide, |_| Ok(()))
@@ -256,7 +280,7 @@ fn pool_at(survey: &Survey, point: &Path) -> Result<Pool> {
     let label = label.filter(Label::is_binding);
     let found = with(|record| &record.members).or_else(|| survey.pool(&label?.pool.id, None));
     let found = found.or_else(|| with(|record| &record.former));
-    found.with_context(|| format!("{shown} is in no pool"))
+    found.ok_or_else(|| refusal!(Invalid, "{shown} is in no pool"))
 }
 
 fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Change> {
@@ -264,7 +288,11 @@ fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Chan
     let mut others = BTreeMap::new();
     for point in points {
         let id = &old.record.id;
-        ensure!(pool_at(survey, point)?.record.id == *id, "these are members of different pools");
+        require!(
+            pool_at(survey, point)?.record.id == *id,
+            Invalid,
+            "these are members of different pools"
+        );
         let is_own = |volume: &Volume| match &volume.label {
             Some(label) => label.pool.id == *id,
             None => old.record.has(&volume.identity),
@@ -274,10 +302,16 @@ fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Chan
     }
     if removal.is_forced && old.is_split {
         let rest = survey.without(&Vec::from_iter(others.keys().cloned()));
-        old = rest.pool(&old.record.id, None).context("no member would be left")?;
+        old = rest
+            .pool(&old.record.id, None)
+            .ok_or_else(|| refusal!(Invalid, "no member would be left"))?;
     } else if !removal.is_forced {
         old.ensure_complete()?;
-        ensure!(old.record.generation > 0, "it may have joined a pool that is not mounted");
+        require!(
+            old.record.generation > 0,
+            Failed,
+            "it may have joined a pool that is not mounted"
+        );
     }
     let mut new = old.record.next(|new| {
         let chosen = old.members.iter().filter(|member| points.contains(&member.point));
@@ -288,7 +322,11 @@ fn leaving(survey: &Survey, points: &[PathBuf], removal: Removal) -> Result<Chan
     });
     // Generation 0 would still reserve the volume.
     new.generation = new.generation.max(1);
-    ensure!(!others.keys().any(|volume| new.has(volume)), "name it as `lunfs pool list` does");
+    require!(
+        !others.keys().any(|volume| new.has(volume)),
+        Invalid,
+        "name it as `lunfs pool list` does"
+    );
     Ok(Change { old, new, others })
 }
 
@@ -331,7 +369,7 @@ impl Pool {
         self.complete_change()?;
         let (_, lock) = wait_for_lock(member.mount()?, ARRIVALS, true)?;
         let is_member = self.reload()?.record.has(&member.volume);
-        ensure!(is_member, "{} has just left the pool", encode(&member.point));
+        require!(is_member, Failed, "{} has just left the pool", encode(&member.point));
         Ok(lock)
     }
 }

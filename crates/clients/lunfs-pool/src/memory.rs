@@ -9,7 +9,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
+use lunfs_client::failure::require;
 use lunfs_sys::replace::{Outlives, replace};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,7 +71,7 @@ pub fn check_memory() -> anyhow::Result<()> {
     for path in entries.flatten().map(|entry| entry.path()) {
         let is_record = path.extension().is_some_and(|kind| kind == "members");
         let is_lost = is_record && read::<Record>(&path).is_none() && path.exists();
-        ensure!(!is_lost, "cannot read {}", path.display());
+        require!(!is_lost, Failed, "cannot read {}", path.display());
     }
     Ok(())
 }

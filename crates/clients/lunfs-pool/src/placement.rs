@@ -6,9 +6,10 @@
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
+use lunfs_client::failure::{refusal, require};
 use lunfs_client::records::Records;
 use lunfs_rules::Stored;
 use lunfs_sys::now_ms;
@@ -114,14 +115,13 @@ impl Pool {
     /// volume. `wanted`: the identity of the only member that will do.
     pub fn place(&self, name: &Path, size: u64, wanted: Option<&str>) -> Result<PathBuf> {
         let shown = encode(self.path(name));
-        let dir = name.parent().with_context(|| format!("{shown} is not a file name"))?;
+        let dir = name.parent().ok_or_else(|| refusal!(Invalid, "{shown} is not a file name"))?;
         self.ensure_complete()?;
         if let Some(holder) = self.holder(name)? {
             let why = format!("{shown} exists on {}; give another name", encode(&holder.point));
-            ensure!(
-                wanted.is_none_or(|volume| volume == holder.volume),
-                Unresolved::Duplicate(why)
-            );
+            if wanted.is_some_and(|volume| volume != holder.volume) {
+                return Err(Unresolved::Duplicate(why).into());
+            }
             return Ok(holder.point.join(name));
         }
         self.complete_change()?;
@@ -155,12 +155,22 @@ impl Pool {
                 .position(|state| !matches!(state, NameState::Absent | NameState::Left)),
             Verdict::Unreachable(at) => {
                 let point = encode(&self.members[at].point);
-                bail!(Unresolved::Unreachable(format!("the member {point} does not answer")))
+                return Err(
+                    Unresolved::Unreachable(format!("the member {point} does not answer")).into()
+                );
             }
-            _ => bail!(Unresolved::Duplicate(format!("{shown} exists; give another name"))),
+            _ => {
+                return Err(
+                    Unresolved::Duplicate(format!("{shown} exists; give another name")).into()
+                );
+            }
         };
         if let Some(NameState::Link { at, .. }) = at.map(|at| &states[at]) {
-            ensure!(at == name, "{shown} leads through a symbolic link; give the path without it");
+            require!(
+                at == name,
+                Invalid,
+                "{shown} leads through a symbolic link; give the path without it"
+            );
         }
         Ok(at.map(|at| &self.members[at]))
     }

@@ -25,13 +25,13 @@ use std::os::unix::fs::{MetadataExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::RangeLock;
 use lunfs_api::request::{self, Occasion};
 use lunfs_api::transfer::{History, TransferStep};
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{io_kind_of, is_reply};
+use lunfs_client::failure::{io_kind_of, is_reply, refuse, require};
 use lunfs_format::xattr::{COMPARED_XATTR, RAW_XATTR};
 use lunfs_mover::import::import;
 use lunfs_mover::job::{Options, Pace};
@@ -116,7 +116,11 @@ impl Side {
         let flags = OFlags::DIRECT | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(self.path(suffix), flags, Mode::empty())?);
         let found = file.metadata()?;
-        ensure!(found.is_file() && found.nlink() == 1, "it is no regular file with one name");
+        require!(
+            found.is_file() && found.nlink() == 1,
+            Invalid,
+            "it is no regular file with one name"
+        );
         Ok(file)
     }
 
@@ -184,7 +188,7 @@ impl Side {
     /// Fails if a form has a lock or an export, other than those of a medium's readers.
     fn ensure_unlocked(&self, suffix: &str) -> Result<()> {
         let is_harmless = |lock: &RangeLock| self.is_medium() && lock.mode == "read";
-        ensure!(self.locks(suffix)?.iter().all(is_harmless), IN_USE);
+        require!(self.locks(suffix)?.iter().all(is_harmless), Busy, "{IN_USE}");
         Ok(())
     }
 
@@ -240,7 +244,7 @@ fn modified(file: &Metadata) -> Result<Time> {
 /// Fails unless these are two volumes. A stored queue may name any target.
 fn ensure_two_volumes(from: &Side, to: &Side) -> Result<()> {
     assert_eq!(from.name, to.name, "a move keeps the name");
-    ensure!(from.mount.device != to.mount.device, "{} is its own target", from.shown(""));
+    require!(from.mount.device != to.mount.device, Invalid, "{} is its own target", from.shown(""));
     Ok(())
 }
 
@@ -248,7 +252,7 @@ fn ensure_two_volumes(from: &Side, to: &Side) -> Result<()> {
 pub fn publish(from: &Side, to: &Side) -> Result<()> {
     // The commit of a killed command may not be durable, and a crash would leave the name twice.
     from.sync()?;
-    ensure!(from.has(LEFT)?, "the move of {} has not committed", from.shown(""));
+    require!(from.has(LEFT)?, Invalid, "the move of {} has not committed", from.shown(""));
     to.restore(ARRIVING)
 }
 
@@ -269,7 +273,8 @@ pub fn conclude(from: &Side, to: &Side) -> Result<Ending> {
     let compared = match to.compared()? {
         Some(compared) => compared,
         None if is_published(from, to)? => modified(&original)?,
-        None => bail!(
+        None => refuse!(
+            Exists,
             "{} is another file of that name: keep that or {}",
             to.shown(""),
             from.shown(LEFT)
@@ -284,11 +289,20 @@ pub fn conclude(from: &Side, to: &Side) -> Result<Ending> {
 /// `compared`, which it had when it equalled the copy.
 pub fn delete_original(from: &Side, compared: Time) -> Result<Ending> {
     let original = from.shown(LEFT);
-    ensure!(!from.is_disk(LEFT)?, "{original} stays: it is a disk, and may have snapshots");
+    require!(
+        !from.is_disk(LEFT)?,
+        Failed,
+        "{original} stays: it is a disk, and may have snapshots"
+    );
     let stays = || format!("{original} may be newer than its copy: compare them, and delete one");
     from.ensure_unlocked(LEFT)?;
     if !from.locks(LEFT)?.is_empty() {
-        ensure!(from.stat(LEFT)?.as_ref().map(modified).transpose()? == Some(compared), stays());
+        require!(
+            from.stat(LEFT)?.as_ref().map(modified).transpose()? == Some(compared),
+            Failed,
+            "{}",
+            stays()
+        );
         return Ok(Ending::Lingering(compared));
     }
     let request = request::DeleteOriginal { path: from.in_request(LEFT), modified: compared };
@@ -307,7 +321,7 @@ pub fn undo(from: &Side) -> Result<()> {
 
 /// Moves a plain file. The caller has the lock of its name, and no member has a copy of it.
 pub fn move_file(from: &Side, to: &Side, options: &Options) -> Result<Ending> {
-    ensure!(!from.is_disk("")?, "it is a disk now; try again");
+    require!(!from.is_disk("")?, Failed, "it is a disk now; try again");
     let inode = from.open("")?.metadata()?.ino();
     Moving { from, to, options, inode, compared: None }.run(FileStep::Copy)
 }
@@ -347,7 +361,7 @@ impl Moving<'_> {
                 }
                 FileStep::Delete => {
                     let (copy, original) = (to.shown(""), from.shown(LEFT));
-                    ensure!(to.has("")?, "{copy} is gone, so {original} stays");
+                    require!(to.has("")?, Failed, "{copy} is gone, so {original} stays");
                     let compared = self.compared.with_context(|| format!("{original} stays"))?;
                     return delete_original(from, compared);
                 }
@@ -367,7 +381,7 @@ impl Moving<'_> {
     fn copy(&self) -> Result<()> {
         let Moving { from, to, options, .. } = *self;
         let original = from.open("")?;
-        ensure!(original.metadata()?.ino() == self.inode, CHANGED);
+        require!(original.metadata()?.ino() == self.inode, Failed, "{CHANGED}");
         let room = Room::of(&Disk::named(&to.mount.point.join(&to.name))?)?;
         room.ensure(original.metadata()?.blocks() * 512)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
@@ -409,7 +423,11 @@ fn compare(from: &Side, to: &Side, inode: u64) -> Result<Time> {
     let before = original.metadata()?;
     // A disk that has replaced it may have the same bytes, and snapshots besides.
     let is_disk = from.is_disk(LEAVING)?;
-    ensure!(before.ino() == inode && !is_disk && are_equal(&original, &copy)?, CHANGED);
+    require!(
+        before.ino() == inode && !is_disk && are_equal(&original, &copy)?,
+        Failed,
+        "{CHANGED}"
+    );
     let path = from.in_request(LEAVING);
     let serial = call(&from.mount, request::Serial { path, change: None })?.serial;
     call(&to.mount, request::Serial { path: to.in_request(ARRIVING), change: Some(serial) })?;
@@ -424,7 +442,7 @@ fn compare(from: &Side, to: &Side, inode: u64) -> Result<Time> {
     // An open that had found the name may have been slow.
     from.ensure_unused(LEAVING)?;
     let after = from.path(LEAVING).symlink_metadata()?;
-    ensure!((after.ino(), after.modified()?) == (inode, before.modified()?), CHANGED);
+    require!((after.ino(), after.modified()?) == (inode, before.modified()?), Failed, "{CHANGED}");
     Ok(modified)
 }
 
@@ -479,7 +497,7 @@ pub fn move_link(from: &Side, to: &Side) -> Result<()> {
     match Link::read(from, LEAVING).and_then(|own| Ok(own.target == Link::read(to, "")?.target)) {
         Ok(true) => from.remove(LEAVING),
         // Reading anything but a link fails. After any failure, the original stays.
-        _ => undo(from).and_then(|()| bail!("it was replaced while it moved")),
+        _ => undo(from).and_then(|()| refuse!(Failed, "it was replaced while it moved")),
     }
 }
 

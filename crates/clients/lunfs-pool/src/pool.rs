@@ -119,14 +119,14 @@ impl Pool {
     }
 
     pub(crate) fn ensure_united(&self) -> Result<()> {
-        anyhow::ensure!(
-            !self.is_split,
-            Unresolved::Duplicate(format!(
+        if self.is_split {
+            return Err(Unresolved::Duplicate(format!(
                 "members of the pool {} have removed each other by force: give up one side with \
                  `lunfs pool remove --force`",
                 self.record.name
             ))
-        );
+            .into());
+        }
         Ok(())
     }
 }

@@ -8,10 +8,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
-use lunfs_client::failure::if_found;
+use lunfs_client::failure::{if_found, require};
 use lunfs_sys::text::{encode, hex};
 use lunfs_sys::trusted_path::PathHandle;
 use lunfs_sys::{Mount, random_bytes};
@@ -69,7 +69,12 @@ pub fn root_of(mount: &Mount) -> Result<PathHandle> {
     let root = File::open(&mount.point)?;
     // Between two mounts, the path leads to this machine's own disk.
     let device = sys::makedev(mount.device.0, mount.device.1);
-    ensure!(root.metadata()?.dev() == device, "{} was just unmounted", encode(&mount.point));
+    require!(
+        root.metadata()?.dev() == device,
+        Failed,
+        "{} was just unmounted",
+        encode(&mount.point)
+    );
     Ok(PathHandle::new(root.into())?)
 }
 
@@ -81,7 +86,11 @@ pub fn directory(mount: &Mount, name: &Path) -> Result<Option<PathHandle>> {
             Err(Errno::NOENT) => return Ok(None),
             next => next.with_context(|| format!("cannot open the directory {shown}"))?,
         };
-        ensure!(sys::fstat(&next)?.st_dev == sys::fstat(&dir)?.st_dev, "{shown} is a mount point");
+        require!(
+            sys::fstat(&next)?.st_dev == sys::fstat(&dir)?.st_dev,
+            Invalid,
+            "{shown} is a mount point"
+        );
         dir = PathHandle::new(next)?;
     }
     Ok(Some(dir))
@@ -112,7 +121,12 @@ pub fn entries(mount: &Mount, dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
 pub fn walk(mount: &Mount) -> Result<Vec<(PathBuf, Metadata)>> {
     let (mut all, mut next) = (entries(mount, Path::new(""))?, 0);
     while let Some((name, found)) = all.get(next) {
-        ensure!(all.len() <= ENTRIES_MAX, "{} has over {ENTRIES_MAX} files", encode(&mount.point));
+        require!(
+            all.len() <= ENTRIES_MAX,
+            Failed,
+            "{} has over {ENTRIES_MAX} files",
+            encode(&mount.point)
+        );
         if found.is_dir() {
             all.extend(entries(mount, name)?);
         }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
+use lunfs_client::failure::refusal;
 use lunfs_sys::timeout::with_timeout;
 use lunfs_terminal::out::{errln, outln};
 
@@ -45,7 +46,7 @@ impl LateVolume {
     ) -> Result<bool> {
         let volume = self.clone();
         let look_up = move || Some(list().map(|files| volume.look_up(files)));
-        let timed_out = || anyhow::anyhow!("the storage of one of its files does not answer");
+        let timed_out = || refusal!(Failed, "the storage of one of its files does not answer");
         let found = with_timeout(LOOKUP_TIMEOUT, look_up).ok_or_else(timed_out)??;
         if let Some(why) = found.missing.as_ref().filter(|_| found.needs_volume) {
             outln!("{guest} stays down: {why}");

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::{self, Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 
 /// The usual limit, in the syntax of timeout(1).
 pub const LIMIT: &str = "5m";
@@ -49,7 +50,7 @@ impl Output {
         let process::Output { status, stdout, stderr } = self.0;
         let said = String::from_utf8_lossy(&stderr).replace("error: ", "");
         let said = Vec::from_iter(said.split_whitespace()).join(" ");
-        ensure!(status.success(), "{what} failed ({status}): {said}");
+        require!(status.success(), Failed, "{what} failed ({status}): {said}");
         String::from_utf8(stdout).with_context(|| format!("{what} printed no text"))
     }
 }

@@ -22,8 +22,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, anyhow, bail};
+use anyhow::{Context, Error, Result};
 use lunfs_api::backup::{Code, Finding};
+use lunfs_client::failure::{refusal, refuse};
 use lunfs_client::local_files::{names_in, read_note};
 use lunfs_client::process::Process;
 use lunfs_mover::plan::digest;
@@ -206,7 +207,7 @@ impl Paused {
         drop(socket.read_line(&mut answer));
         let (code, said) = answer.trim_end().split_once(' ').unwrap_or((answer.trim_end(), ""));
         let begin = line_of(&commands.begin);
-        let failure = (code != "0").then(|| anyhow!("`{begin}` has failed: {said}"));
+        let failure = (code != "0").then(|| refusal!(Failed, "`{begin}` has failed: {said}"));
         Ok(Paused { note, shell, socket, failure })
     }
 
@@ -223,7 +224,7 @@ impl Paused {
             _ if self.failure.is_some() && self.note.expires() => Ok(false),
             _ => {
                 let Finding { what, advice, .. } = self.note.finding();
-                bail!("{what} ({}): {advice}", said.trim())
+                refuse!(Failed, "{what} ({}): {advice}", said.trim())
             }
         }
     }
@@ -254,7 +255,7 @@ impl Hold {
         };
         let thawed = frozen.map_or(Ok(false), Paused::end);
         if has_frozen && matches!(thawed, Ok(false)) {
-            say_unfrozen(&anyhow!("the guest may have ended its freeze too early"));
+            say_unfrozen(&refusal!(Failed, "the guest may have ended its freeze too early"));
         }
         let was_frozen = matches!(thawed, Ok(true));
         match (done, stuck.or(thawed.err())) {
@@ -271,7 +272,7 @@ impl Hold {
         let why = "its disks on several volumes have no common instant, since it cannot be paused";
         let paused = self.begin(Pause::Suspend).context(why)?;
         let done = match &paused.failure {
-            Some(failure) => Err(anyhow!("{why}: {failure}")),
+            Some(failure) => Err(refusal!(Failed, "{why}: {failure}")),
             None => work(),
         };
         *stuck = paused.end().err().or(stuck.take());
@@ -279,7 +280,7 @@ impl Hold {
     }
 
     fn lock(&self) -> Result<&fs::File> {
-        self.lock.as_ref().map_err(|why| anyhow!("{why:#}"))
+        self.lock.as_ref().map_err(|why| refusal!(Failed, "{why:#}"))
     }
 
     fn begin(&self, pause: Pause) -> Result<Paused> {

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::is_too_old;
+use lunfs_client::failure::{is_too_old, refuse, require};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_paths::series;
 use lunfs_sys::Mount;
@@ -123,9 +123,9 @@ impl File {
             Attachment::Export(path) | Attachment::Direct(path) => Ok(path.into()),
             Attachment::Nbd(socket) | Attachment::VhostUser(socket) => exported_at(socket)?
                 .with_context(|| format!("no lunfs volume is exported at {socket}")),
-            Attachment::Device(_) => bail!("it is neither a file nor an export"),
-            Attachment::Undefined => bail!("its pool is not defined on this machine"),
-            Attachment::Unknown(why) => bail!("{why}"),
+            Attachment::Device(_) => refuse!(Unsupported, "it is neither a file nor an export"),
+            Attachment::Undefined => refuse!(Failed, "its pool is not defined on this machine"),
+            Attachment::Unknown(why) => refuse!(Failed, "{why}"),
         }
     }
 
@@ -154,7 +154,7 @@ fn exported_by(mount: &Mount, socket: &str) -> Result<Option<PathBuf>> {
     let found = exports.into_iter().find_map(|export| export.path.zip(export.settings));
     let Some((path, settings)) = found else { return Ok(None) };
     let file = mount.point.join(decode(&path));
-    ensure!(Disk::find(&file)?.history()?.inode == settings.inode, "its file was renamed");
+    require!(Disk::find(&file)?.history()?.inode == settings.inode, Failed, "its file was renamed");
     let located = lunfs_pool::locate(&file)?;
     Ok(Some(located.map_or(file, |located| located.named.pool.path(&located.named.name))))
 }

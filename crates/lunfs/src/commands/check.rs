@@ -7,11 +7,11 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
 use lunfs_check::{RepairOptions, Report};
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refuse};
 use lunfs_client::location::{self, Location};
 use lunfs_client::runtime;
 use lunfs_core::env::Env;
@@ -175,7 +175,8 @@ fn could_not_run(options: &Options, error: &anyhow::Error) -> CouldNotRun {
 fn execute(options: &Options) -> Result<Option<Summary>> {
     let source = match Location::of(&resolve::point(&options.path)?)? {
         Location::Source(source) => source,
-        Location::Mount(mount) if options.repair || options.undo.is_some() => bail!(
+        Location::Mount(mount) if options.repair || options.undo.is_some() => refuse!(
+            Invalid,
             "{} is a mount; unmount it everywhere, then repair {}; nothing was changed",
             mount.point.display(),
             location::source_shown(&mount.source)
@@ -229,7 +230,7 @@ fn unmounted<T>(
 ) -> Result<T> {
     let source = &location::source_to_change(&options.path)?;
     if let Some(user) = preflight::in_use(source)? {
-        bail!("{} is in use: {user}; nothing was changed", source.display());
+        refuse!(Busy, "{} is in use: {user}; nothing was changed", source.display());
     }
     let identity = identity(false)?;
     let access = if options.dry_run { Access::ReadOnly } else { Access::ReadWrite };

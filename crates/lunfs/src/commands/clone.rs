@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::ensure_guarded;
+use lunfs_client::failure::refuse;
 use lunfs_client::location;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
@@ -36,7 +37,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let Resolved { mount, inside: path } =
         resolve::name_on_mount(&resolve::place_on(&options.path, &from)?)?;
     if from.device != mount.device {
-        bail!(
+        refuse!(
+            Invalid,
             "{} and {} are on different mounts; nothing was done: create the clone on the mount of \
              its source, where all hosts see it, or use `lunfs disk copy` to reach another volume",
             disk.display(),

@@ -12,9 +12,10 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_cli::name;
+use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
 use lunfs_core::{Kind, MountOptions, Volume, fence_order};
 use lunfs_format::Holder;
@@ -206,9 +207,10 @@ async fn serve(options: &Options) -> Result<MountExit> {
         Ok(volume) => volume,
         // The features of the volume were accepted above, so it is the second machine.
         Err(error) if error.kind == Kind::Unsupported && array.is_none() && !options.copy => {
-            bail!("{error}{}", sharing::why_one_machine(&opened).await)
+            refuse!(Failed, "{error}{}", sharing::why_one_machine(&opened).await)
         }
-        Err(error) if error.kind == Kind::Unsupported && doubt.is_some() => bail!(
+        Err(error) if error.kind == Kind::Unsupported && doubt.is_some() => refuse!(
+            Unsupported,
             "{error}. The volume locks by compare-and-write, but {}. To admit several machines, \
              unmount everywhere and run `lunfs tune --locking intents`; or accept the risk with \
              --allow-unsafe-locking",
@@ -302,7 +304,7 @@ async fn remove_dead_mount(volume: &Rc<Volume>, dir: &Path) -> Result<(MountFlag
         return Ok(removed);
     }
     leave(volume).await?;
-    bail!("{} was unmounted while its daemon was being replaced", dir.display())
+    refuse!(Failed, "{} was unmounted while its daemon was being replaced", dir.display())
 }
 
 /// Frees the slot of a host that has served nothing.

@@ -13,10 +13,10 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::record;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refuse};
 use lunfs_terminal::out::outln;
 use sandbox::{Host, Sandbox};
 
@@ -179,7 +179,7 @@ fn compare_through_both(sandbox: &Sandbox, alpha: &Host, beta: &Host) -> Result<
     let good = sandbox::sha256sum_check(&seen, &sums)?;
     outln!("   {good} of {FILES} files are the same ({} KiB)", bytes >> 10);
     if good != FILES as usize {
-        bail!("beta does not see what alpha wrote");
+        refuse!(Failed, "beta does not see what alpha wrote");
     }
     Ok(())
 }
@@ -214,7 +214,7 @@ fn kill_and_recover(sandbox: &mut Sandbox, alpha: Host, beta: Host) -> Result<(H
     let good = check_durable(&expected, &beta.dir.join("durable"))?;
     outln!("   alpha's fsync had completed for {durable} files; {good} of them are intact on beta");
     if good < durable {
-        bail!("{} durable files were lost", durable - good);
+        refuse!(Failed, "{} durable files were lost", durable - good);
     }
     Ok((beta, Output { synced: durable, intact: good, waited_ms: waited.as_millis().try_into()? }))
 }

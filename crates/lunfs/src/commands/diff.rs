@@ -2,11 +2,12 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::ChangedRun;
 use lunfs_api::{record, request};
 use lunfs_cli::name::{DiskAt, SnapshotAt};
+use lunfs_client::failure::refuse;
 use lunfs_client::location;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::outln;
@@ -46,7 +47,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let Resolved { mount: from, inside: since_path } = resolve::file(old)?;
     let Resolved { mount, inside: path } = resolve::file(disk)?;
     if from.device != mount.device {
-        bail!("{} and {} are on different mounts", old.display(), disk.display());
+        refuse!(Invalid, "{} and {} are on different mounts", old.display(), disk.display());
     }
     let fetch = |from| {
         let (since_path, path) = (since_path.clone(), path.clone());

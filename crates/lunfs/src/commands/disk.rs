@@ -14,10 +14,11 @@ pub mod replica;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::reply::ListedDisk;
 use lunfs_api::{record, request};
+use lunfs_client::failure::require;
 use lunfs_client::location::{self, shown};
 use lunfs_disks::resize::{self, Sizes, checked_size};
 use lunfs_paths::resolve::{self, Resolved};
@@ -197,8 +198,9 @@ fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
 
 fn serial(Serial { disk, serial, new, json }: &Serial) -> Result<ExitCode> {
     let change = if *new { Some(String::new()) } else { serial.clone() };
-    ensure!(
+    require!(
         *new || serial.as_deref() != Some(""),
+        Invalid,
         "the serial must not be empty; nothing was done"
     );
     let is_change = change.is_some();
@@ -225,7 +227,7 @@ fn convert(Convert { file, format, json }: &Convert) -> Result<ExitCode> {
     let shown = shown(file);
     let metadata = std::fs::symlink_metadata(real);
     let metadata = metadata.with_context(|| format!("cannot access {shown}"))?;
-    ensure!(metadata.is_file(), "{shown} is not a regular file; nothing was done");
+    require!(metadata.is_file(), Invalid, "{shown} is not a regular file; nothing was done");
     checked_size(metadata.len())?;
     let mut reply = location::call(&mount, request::AdoptDisk { path, raw: format.is_some() })?;
     if *json {

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::watchlist::{Routine, Subject};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::location;
 use lunfs_expected::{Expectations, Limit};
 use lunfs_health::{ExpectedRow, Level};
@@ -179,7 +180,7 @@ fn add(work: &Work, within: Duration, volume: Option<&Path>) -> Result<Vec<Expec
     let (subject, limit) = (work.subject(), Limit::Given(within));
     let mut added = Vec::new();
     let mut expect = |mut all: Expectations, mount: &lunfs_sys::Mount| {
-        ensure!(!mount.is_read_only(), "{} is mounted read-only", encode(&mount.point));
+        require!(!mount.is_read_only(), ReadOnly, "{} is mounted read-only", encode(&mount.point));
         all.expect(&subject, limit, &|| Some(mount.clone()))?;
         added
             .extend(all.of_subject(&subject).iter().map(|found| ExpectedRow::new(found, now_ms())));
@@ -192,8 +193,9 @@ fn add(work: &Work, within: Duration, volume: Option<&Path>) -> Result<Vec<Expec
         return Ok(added);
     }
     let is_directory = matches!(resolve::target(&work.name), Ok(resolve::Target::Directory(_)));
-    ensure!(
+    require!(
         !is_directory,
+        Invalid,
         "{} is a directory; nothing was done: give a disk or a domain",
         subject.name
     );
@@ -204,7 +206,9 @@ fn add(work: &Work, within: Duration, volume: Option<&Path>) -> Result<Vec<Expec
             // It may not exist yet. Any other error comes again.
             _ => resolve::name_on_mount(&resolve::replica(&work.name)?)?.mount,
         },
-        (None, false) => bail!("a domain needs --volume, with the mount point of its disks"),
+        (None, false) => {
+            refuse!(Invalid, "a domain needs --volume, with the mount point of its disks")
+        }
     };
     expect(Expectations::read(), &mount)?;
     Ok(added)
@@ -229,8 +233,9 @@ fn remove(work: &Work) -> Result<Vec<ExpectedRow>> {
         }
     }
     let name = encode(&work.name);
-    ensure!(
+    require!(
         !removed.is_empty(),
+        NotFound,
         "no such {} of {name} is expected: see `lunfs expect list`",
         subject.kind
     );

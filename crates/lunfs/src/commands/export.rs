@@ -10,12 +10,13 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use lunfs_api::record;
 use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_cli::name::DiskAt;
+use lunfs_client::failure::require;
 use lunfs_client::{control, location};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::run::export_names::create_directories;
@@ -263,15 +264,16 @@ impl Single {
 /// Creates the directories of a default path.
 fn create_directories_of(file: &Path) -> Result<()> {
     let is_plain = file.components().all(|part| part != Component::ParentDir);
-    ensure!(is_plain, "a path with `..` needs --at; nothing was done");
+    require!(is_plain, Invalid, "a path with `..` needs --at; nothing was done");
     create_directories(file)
         .with_context(|| format!("cannot create the directory of {}", file.display()))
 }
 
 /// Without the daemon's mount, a VM would open the empty file below it.
 fn ensure_visible(file: &Path) -> Result<()> {
-    ensure!(
+    require!(
         file_exports()?.iter().any(|mount| mount.point == file),
+        Failed,
         "it is exported at {}, but only in the mount namespace of its daemon: start the VM there, \
          or `lunfs unexport` it",
         file.display()

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
+use lunfs_client::failure::refuse;
 use lunfs_client::{control, location};
 use lunfs_paths::resolve;
 use lunfs_sys::Mount;
@@ -72,10 +73,16 @@ fn only_mount() -> Result<Mount> {
     if mounts.len() > 1 {
         let points: Vec<String> =
             mounts.iter().map(|mount| location::shown(&mount.point)).collect();
-        bail!("name the mount that is to fence the host: {}; nothing was done", points.join(", "));
+        refuse!(
+            Invalid,
+            "name the mount that is to fence the host: {}; nothing was done",
+            points.join(", ")
+        );
     }
     match mounts.pop() {
         Some(mount) => Ok(mount),
-        None => bail!("no volume is mounted here; run this on another host of the volume"),
+        None => {
+            refuse!(NotFound, "no volume is mounted here; run this on another host of the volume")
+        }
     }
 }

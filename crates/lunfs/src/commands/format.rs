@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use lunfs_api::record;
 use lunfs_cli::name;
+use lunfs_client::failure::refuse;
 use lunfs_client::location::shown;
 use lunfs_client::runtime;
 use lunfs_core::env::{Env, Instant};
@@ -134,7 +135,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             (Target::Free { dir, name }, Some(size)) => create(&dir, &name, options, size)?,
             (Target::Free { .. }, None) => {
                 let shown = shown(&options.source);
-                bail!("{shown} does not exist; give --size to create an image")
+                refuse!(NotFound, "{shown} does not exist; give --size to create an image")
             }
         };
     if options.json {
@@ -156,10 +157,10 @@ fn overwrite(source: &PathHandle, options: &Options) -> Result<Formatted> {
     let shown = shown(&options.source);
     let stats = fs::metadata(source)?;
     if options.size.is_some() && !stats.is_file() {
-        bail!("{shown} is not an image file and cannot be resized: omit --size");
+        refuse!(Invalid, "{shown} is not an image file and cannot be resized: omit --size");
     }
     if options.fence == Some(FenceMethod::Reservation) && stats.is_file() {
-        bail!("{shown} is an image file and has no reservations: omit --fence");
+        refuse!(Invalid, "{shown} is an image file and has no reservations: omit --fence");
     }
     ensure_unused(source, options.force)?;
     ensure_valid_geometry(source, options)?;
@@ -215,7 +216,7 @@ fn ensure_valid_geometry(source: &Path, options: &Options) -> Result<()> {
         }
         Err(error) => error.to_string(),
     };
-    bail!("{}: {why}; nothing was written", source.path().display())
+    refuse!(Failed, "{}: {why}; nothing was written", source.path().display())
 }
 
 fn exactly(bytes: u64) -> String {
@@ -259,11 +260,14 @@ fn sizes(source: &Source, options: &Options) -> Sizes {
 fn ensure_unused(source: &PathHandle, force: bool) -> Result<()> {
     let shown = source.display();
     if let Some(user) = preflight::in_use(source)? {
-        bail!("{shown} is in use: {user}; nothing was written, and --force does not help");
+        refuse!(Busy, "{shown} is in use: {user}; nothing was written, and --force does not help");
     }
     match preflight::data_or_user(source)? {
         Some(data) if !force => {
-            bail!("{shown} holds data: {data}; nothing was written. To overwrite it, add --force")
+            refuse!(
+                Exists,
+                "{shown} holds data: {data}; nothing was written. To overwrite it, add --force"
+            )
         }
         _ => Ok(()),
     }
@@ -296,7 +300,10 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             let locking = locking::choose(&array, options.locking, options.flag).await?;
             let block = opened.capabilities().logical_block;
             if locking == Locking::Intents && sizes(&opened, options).logical_block < Some(block) {
-                bail!("intent records need --logical-block {block} here; no data was changed");
+                refuse!(
+                    Unsupported,
+                    "intent records need --logical-block {block} here; no data was changed"
+                );
             }
             Ok((array, locking))
         };

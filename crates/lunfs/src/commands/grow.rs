@@ -10,7 +10,7 @@ use clap::Args;
 use lunfs_api::reply::Grown;
 use lunfs_api::watch::Status;
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{is_reply, require};
 use lunfs_client::location::{self, shown};
 use lunfs_client::volume;
 use lunfs_core::grow_unmounted;
@@ -88,8 +88,9 @@ fn extend_image(source: &Path, size: Option<u64>) -> Result<()> {
     let Some(size) = size.filter(is_shorter) else { return Ok(()) };
     let superblock = Reader::open(source)?.superblock().clone();
     // Zeroes would hide that the image has lost its end.
-    anyhow::ensure!(
+    require!(
         fs::metadata(source)?.len() / BLOCK as u64 >= superblock.volume_blocks,
+        Invalid,
         "the image is shorter than its volume; nothing was changed. Restore it"
     );
     lunfs_core::ensure_may_grow(&superblock)?;
@@ -114,8 +115,9 @@ fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<
         match volume::change(mount, request::Grow { size }) {
             Err(e) if is_reply(&e, &ErrorKind::Busy) => {
                 let why = format!("{e:#}");
-                anyhow::ensure!(
+                require!(
                     began.elapsed() < timeout,
+                    Failed,
                     "{why}. Nothing was changed; `lunfs status` has the commands"
                 );
                 if why != told {

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use clap::Args;
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::location::shown;
 use lunfs_client::{control, runtime};
 use lunfs_ha::site::Site;
@@ -55,10 +56,14 @@ impl Volume {
         }
         match &control::lunfs_mounts()?[..] {
             [only] => site_of(&only.point),
-            [] => bail!("no lunfs volume is mounted"),
+            [] => refuse!(NotFound, "no lunfs volume is mounted"),
             all => {
                 let points: Vec<_> = all.iter().map(|mount| shown(&mount.point)).collect();
-                bail!("several volumes are mounted: name {} with --volume", points.join(" or "))
+                refuse!(
+                    Invalid,
+                    "several volumes are mounted: name {} with --volume",
+                    points.join(" or ")
+                )
             }
         }
     }
@@ -110,7 +115,11 @@ pub fn launch() -> io::Result<()> {
 
 /// Sets a flag on SIGTERM and SIGINT, and starts the log `name`.
 pub fn begin_service(name: &str, to_stderr: bool) -> Result<&'static AtomicBool> {
-    ensure!(rustix::process::geteuid().is_root(), "only root may run the {name}; use sudo");
+    require!(
+        rustix::process::geteuid().is_root(),
+        Denied,
+        "only root may run the {name}; use sudo"
+    );
     let log = logging::default_path(name)?.with_file_name(format!("{name}.jsonl"));
     logging::start(&log, Keep::Closed, to_stderr)?;
     runtime::on_reload(|| ())?;

@@ -14,9 +14,10 @@ use std::sync::atomic::Ordering;
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
+use lunfs_client::failure::require;
 use lunfs_ha::admin::{ensure_no_proxmox, scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::table::{self, Definition};
@@ -133,7 +134,11 @@ impl Options {
 
 /// Runs the subcommand.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    ensure!(rustix::process::geteuid().is_root(), "only root may use HA; see `lunfs status`");
+    require!(
+        rustix::process::geteuid().is_root(),
+        Denied,
+        "only root may use HA; see `lunfs status`"
+    );
     let volume = &options.volume;
     if let Action::Agent { uri } = &options.action {
         return serve(volume, uri.as_deref()).map(|()| ExitCode::SUCCESS);

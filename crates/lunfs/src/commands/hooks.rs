@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
+use lunfs_client::failure::{refuse, require};
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, outln};
@@ -95,7 +96,7 @@ pub fn start(host: &str, source: &Path, dir: &Path, is_copy: bool) -> Result<()>
 
 /// Does what was asked, then prints the hooks.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    ensure!(rustix::process::geteuid().is_root(), "only root may use the hooks; use sudo");
+    require!(rustix::process::geteuid().is_root(), Denied, "only root may use the hooks; use sudo");
     let directories = Directories::from_environment();
     let (hooks, has_run) = match &options.action {
         None | Some(Action::List) => (directories.list(), false),
@@ -126,8 +127,8 @@ fn run_all(all: &Directories, selection: &Selection, new: Option<&Notice>) -> Re
     if let Some(name) = &selection.name {
         hooks.retain(|hook| hook.name == *name);
         match hooks.first().map(|hook| hook.objection) {
-            None => bail!("there is no hook {name} in {}", all.hooks.display()),
-            Some(Some(why)) => bail!("the hook {name} is not run: {why}"),
+            None => refuse!(NotFound, "there is no hook {name} in {}", all.hooks.display()),
+            Some(Some(why)) => refuse!(Denied, "the hook {name} is not run: {why}"),
             Some(None) => {}
         }
     }

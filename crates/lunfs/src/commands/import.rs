@@ -9,11 +9,12 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use lunfs_api::reply::JobKind;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::require;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::Found;
 use lunfs_import::origins::Origins;
@@ -169,7 +170,7 @@ fn datastore(text: &str) -> Result<(String, PathBuf)> {
 
 /// Lists or imports.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    ensure!(options.to.is_some() || !options.waiting.no_wait, "--no-wait needs --to");
+    require!(options.to.is_some() || !options.waiting.no_wait, Invalid, "--no-wait needs --to");
     if let Some(code) = options.waiting.detach(JobKind::Import, options.json)? {
         return Ok(code);
     }
@@ -250,8 +251,9 @@ impl Options {
         let omission = |text: &'a String| {
             let (vm, device) = text.rsplit_once('=').unzip();
             let device = device.unwrap_or(text);
-            ensure!(
+            require!(
                 vm.is_some() || device == TPM || vms == 1 && !self.all,
+                Invalid,
                 "there are several VMs, so name one: --omit 'VM={device}'"
             );
             Ok(Omission { of: vm.map(|vm| inventory.one(Some(vm))).transpose()?, device })
@@ -302,9 +304,13 @@ impl Options {
         map: Vec<Mapping>,
         adjustments: Adjustments<'a>,
     ) -> Result<Order<'a>> {
-        ensure!(!self.is_batch() || self.name.is_none(), "--name is for one VM");
+        require!(!self.is_batch() || self.name.is_none(), Invalid, "--name is for one VM");
         let is_distinct = self.test_vmid.is_some() && self.test_vmid != self.vmid;
-        ensure!(!self.test || self.vmid.is_none() || is_distinct, "give --test-vmid another ID");
+        require!(
+            !self.test || self.vmid.is_none() || is_distinct,
+            Invalid,
+            "give --test-vmid another ID"
+        );
         let devices = match self.devices {
             _ if self.convert => convert::program().map(|_| Devices::Converted)?,
             Hardware::Common => Devices::Common,

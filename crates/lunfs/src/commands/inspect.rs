@@ -6,9 +6,10 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
+use lunfs_client::failure::refuse;
 use lunfs_format::{
     BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
     RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
@@ -134,7 +135,7 @@ fn superblocks(reader: &Reader, dump: &mut Dump) -> Result<()> {
 fn slot(reader: &Reader, dump: &mut Dump, slot: SlotNo) -> Result<()> {
     let geometry = reader.geometry();
     if slot.0 >= geometry.slot_count {
-        bail!("the volume has {} slots, there is no slot {slot}", geometry.slot_count);
+        refuse!(Invalid, "the volume has {} slots, there is no slot {slot}", geometry.slot_count);
     }
     // Scripts may select a structure by its title.
     let name = if dump.json.is_some() { "pulse" } else { "heartbeat" };

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::watchlist::Change;
 use lunfs_api::{ErrorKind, record, request};
 use lunfs_client::background::{self, Saved};
-use lunfs_client::failure::{CouldNotRun, is_reply};
+use lunfs_client::failure::{CouldNotRun, is_reply, require};
 use lunfs_client::{job, location};
 use lunfs_expected::Expectations;
 use lunfs_paths::resolve::{self, Mounts};
@@ -125,7 +125,7 @@ fn dismiss(Dismiss { ids, all }: &Dismiss) -> Result<ExitCode> {
         }
     }
     lists.unreadable.iter().for_each(|why| errln!("{why:#}"));
-    ensure!(left.is_empty(), "no writable mount lists a failed job {}", left.join(", "));
+    require!(left.is_empty(), NotFound, "no writable mount lists a failed job {}", left.join(", "));
     Ok(if *all && !lists.unreadable.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_client::failure::require;
 use lunfs_client::location::shown;
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::guarded;
@@ -64,8 +65,9 @@ pub struct Reap {
 
 /// Exits with the code of the command.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    anyhow::ensure!(
+    require!(
         lunfs_ha::table::workload_of(&options.name).is_none(),
+        Invalid,
         "names that begin with ha: are those of workloads; nothing was done"
     );
     let site = options.volume.site()?;

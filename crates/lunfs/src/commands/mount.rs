@@ -26,11 +26,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refusal, refuse};
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_sys::ignore_sighup;
@@ -183,7 +183,7 @@ fn mount(options: &Options, can_go_back: bool) -> Result<ExitCode> {
 fn remount(options: &Options, wanted: &MountOptions) -> Result<ExitCode> {
     let dir = options.dir.as_ref().unwrap_or(&options.source);
     let mount = control::mount_at(dir)?
-        .with_context(|| format!("no lunfs volume is mounted at {}", dir.display()))?;
+        .ok_or_else(|| refusal!(Invalid, "no lunfs volume is mounted at {}", dir.display()))?;
     options::remount(&mount, wanted)?;
     if options.json {
         out::json(Output { source: mount.source, mountpoint: encode(&mount.point), host: None });
@@ -193,7 +193,7 @@ fn remount(options: &Options, wanted: &MountOptions) -> Result<ExitCode> {
 
 fn check_requirements() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
-        bail!("mounting needs root; nothing was done");
+        refuse!(Denied, "mounting needs root; nothing was done");
     }
     // Without pidfds, fencing could kill an unrelated process that reuses the PID. All other kernel
     // features are older or optional.

@@ -6,7 +6,7 @@ pub mod moves;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::{ErrorKind, record};
 use lunfs_client::control;
@@ -127,7 +127,9 @@ impl Options {
 /// Runs the subcommand.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let why = || refused(ErrorKind::Denied, "only root may use pools; use sudo".into());
-    ensure!(rustix::process::geteuid().is_root(), why());
+    if !rustix::process::geteuid().is_root() {
+        return Err(why());
+    }
     dispatch(&options.command).map_err(resolve::typed)
 }
 

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_mover::receive;
 use lunfs_paths::resolve;
 use lunfs_terminal::out::outln;
@@ -58,10 +59,15 @@ pub fn run(
         outln!("{}", receive::state(&disk)?);
         return Ok(ExitCode::SUCCESS);
     }
-    ensure!(!io::stdin().is_terminal(), "pipe the output of `lunfs send` to this command");
+    require!(
+        !io::stdin().is_terminal(),
+        Invalid,
+        "pipe the output of `lunfs send` to this command"
+    );
     // A pipe would break as soon as this command returns, and with it ssh.
-    ensure!(
+    require!(
         !waiting.no_wait || FileType::from_raw_mode(fstat(io::stdin())?.st_mode).is_file(),
+        Invalid,
         "--no-wait needs the stream in a file, as in `< db.stream`; nothing was done"
     );
     if let Some(code) = waiting.detach(JobKind::Receive, *json)? {

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_client::failure::refuse;
 use lunfs_client::{location, runtime};
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
@@ -41,7 +42,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let shown = source.display();
     let opened = Arc::new(Source::open(&source, Access::ReadWrite)?);
     if let Some(user) = preflight::user_of(&opened)? {
-        bail!("{shown} is in use: {user}; nothing was changed");
+        refuse!(Busy, "{shown} is in use: {user}; nothing was changed");
     }
     let (volume, was_in_use) = assign_identity(opened, options.others_are_gone)
         .with_context(|| format!("cannot give {shown} a new identity"))?;
@@ -61,7 +62,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 fn assign_identity(source: Arc<Source>, others_are_gone: bool) -> Result<(Superblock, bool)> {
     let copied = match find_duplicate(&source)? {
         Some(Duplicate::SameLun(user)) => {
-            bail!("it is {user}: this is the volume itself, not a copy; nothing was changed")
+            refuse!(
+                Invalid,
+                "it is {user}: this is the volume itself, not a copy; nothing was changed"
+            )
         }
         Some(Duplicate::Copied(hosts)) => hosts,
         // The one that is not mounted gets another identity, whichever is the copy.

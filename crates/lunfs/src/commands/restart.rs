@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
-use lunfs_client::failure::{CouldNotRun, is_too_old};
+use lunfs_client::failure::{CouldNotRun, is_too_old, refuse};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
@@ -126,20 +126,25 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
     }
     // The checks would wait for the storage, and delay the restarts of all other volumes.
     if old.lease_expired {
-        bail!(
+        refuse!(
+            Io,
             "cannot restart: the storage does not respond, and the lease has expired; nothing was \
              done"
         );
     }
     if old.daemon_version.is_none() {
-        bail!("its daemon is too old to be restarted; nothing was done. Unmount and mount again");
+        refuse!(
+            UnknownRequest,
+            "its daemon is too old to be restarted; nothing was done. Unmount and mount again"
+        );
     }
     check::ensure_successor_can_mount(mount)
         .context("cannot restart, so the old daemon keeps running")?;
     if !options.assume_idle
         && let Err(why) = seal::try_out(&mount.point)
     {
-        bail!(
+        refuse!(
+            Unsupported,
             "cannot restart: the directory below the mount cannot be made immutable ({why}), so a \
              new file could land there; nothing was done. If no program creates files in the mount \
              point meanwhile, add --assume-idle"
@@ -182,16 +187,18 @@ fn wait_for_successor(
     Left { old, reply, offer, jobs }: &Left,
 ) -> Result<MountState> {
     let Some((mount, new)) = poll(MOUNT_TIMEOUT, || successor(mount, old)) else {
-        bail!(CouldNotRun(format!(
+        return Err(CouldNotRun(format!(
             "no new daemon has mounted {} within {} s; its log shows why. All data is durable, \
              and VMs wait until their disks are exported again",
             mount.point.display(),
             MOUNT_TIMEOUT.as_secs()
-        )));
+        ))
+        .into());
     };
     let missing = while_shrinking(EXPORTS_TIMEOUT, || missing_sockets(&mount, &reply.sockets));
     if !missing.is_empty() {
-        bail!(
+        refuse!(
+            Failed,
             "the daemon is restarted, but not the exports at {}; its log shows why. Their VMs \
              wait until you export the same files there",
             missing.join(", ")
@@ -206,7 +213,8 @@ fn wait_for_successor(
     if new.program_replaced == Some(true)
         && offer.as_ref().is_some_and(|offer| offer.is_run_by(new.pid))
     {
-        bail!(
+        refuse!(
+            Failed,
             "the new program cannot mount {}, so the old one has taken over again; its log shows \
              why. VMs go on",
             mount.point.display()

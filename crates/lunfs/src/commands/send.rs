@@ -6,12 +6,13 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
+use lunfs_client::failure::require;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{SendRequest, send};
 use lunfs_mover::{job, new_file};
@@ -61,8 +62,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if let Some(code) = waiting.detach(JobKind::Send, *json)? {
         return Ok(code);
     }
-    ensure!(
+    require!(
         output.is_some() || !io::stdout().is_terminal(),
+        Invalid,
         "the stream is binary: pipe it to `lunfs receive` or a file"
     );
     let order = SendRequest {

@@ -5,13 +5,13 @@ pub mod prune;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
 use lunfs_api::reply::{ListedSnapshot, NewSnapshot, Snapshot, SnapshotSpace};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_cli::name::SnapshotAt;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refuse, require};
 use lunfs_client::location;
 use lunfs_disks::{delete, list};
 use lunfs_mover::prune::by_age;
@@ -143,8 +143,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 fn create(Several { snapshots, json }: &Several) -> Result<ExitCode> {
     // Before any path is resolved, which takes long for thousands.
-    ensure!(
+    require!(
         snapshots.len() <= DISKS_AT_ONCE_MAX,
+        Invalid,
         "{} snapshots are named, but {DISKS_AT_ONCE_MAX} disks can be frozen together at most; \
          nothing was done",
         snapshots.len()
@@ -173,7 +174,8 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
         let Resolved { mount: found, inside: path } = resolve::file_to_change(disk)?;
         let (mount, first_disk) = first.get_or_insert((found.clone(), disk));
         if mount.device != found.device {
-            bail!(
+            refuse!(
+                Invalid,
                 "{} and {} are on different mounts; nothing was done: give all disks through one \
                  mount, even if other hosts use them",
                 first_disk.display(),

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{ArgGroup, Args};
 use lunfs_cli::name;
+use lunfs_client::failure::refuse;
 use lunfs_client::{location, runtime};
 use lunfs_core::env::{Instant, Reservations};
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
@@ -71,7 +72,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let source = location::source_to_change(&options.source)?;
     let shown = source.display();
     if let Some(user) = preflight::in_use(&source)? {
-        bail!("{shown} is in use: {user}; nothing was changed");
+        refuse!(Busy, "{shown} is in use: {user}; nothing was changed");
     }
     let lun = UringLun::open(&source, Access::ReadWrite)?;
     let (superblock, array) =
@@ -96,7 +97,7 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     lunfs_core::ensure_may_write(&before)?;
     let uses_reservations = options.fence.map(|fence| fence == FenceMethod::Reservation);
     if uses_reservations == Some(false) && options.locking == Some(LockingMethod::Intents) {
-        bail!("intent records need `--fence reservation`; nothing was changed");
+        refuse!(Invalid, "intent records need `--fence reservation`; nothing was changed");
     }
     let keeps_intents = before.locking() == Locking::Intents;
     let wanted = options.locking.or(keeps_intents.then_some(LockingMethod::Intents));
@@ -105,7 +106,8 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
     let is_moved = fencing.map(Reservations::device_identity) != before.device_identity;
     let sets_trust = options.trust.abort.is_some() || options.trust.write_cache.is_some();
     if is_moved && sets_trust && uses_reservations.is_none() {
-        bail!(
+        refuse!(
+            Invalid,
             "the volume belongs to another LUN; nothing was changed. If it was moved here, add \
              `--fence reservation`; if it is a copy, run `lunfs resignature` first"
         );
@@ -134,7 +136,8 @@ async fn tune(lun: UringLun, options: &Options) -> Result<(Superblock, MaybeArra
         if !is_moved && !was_distrusted && trust.abort == Abort::Distrusted {
             let trust = Some(Trust { abort: Abort::Distrusted, ..recorded });
             apply(Tuning { trust, ..Tuning::default() }).await?;
-            bail!(
+            refuse!(
+                Unsupported,
                 "the array's abort has failed its test: it does not stop the running writes of a \
                  fenced machine. The volume now distrusts it, and can be used with a fence that \
                  rests on time; no other setting was changed"

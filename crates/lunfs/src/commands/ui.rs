@@ -11,11 +11,11 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, require};
 use lunfs_client::monitor::{self, Failure, Target};
 use lunfs_paths::resolve;
 use lunfs_pool::watched::{self, Watched};
@@ -145,12 +145,14 @@ fn stored_token(path: &Path) -> Result<String> {
     }
     let token = fs::read_to_string(path)?.trim().to_owned();
     let is_plain = token.chars().all(|c| c.is_ascii_alphanumeric() || "-_+/=".contains(c));
-    ensure!(
+    require!(
         is_plain && token.len() >= TOKEN_MIN,
+        Invalid,
         "a token has at least {TOKEN_MIN} letters and digits; remove the file to get a new one"
     );
-    ensure!(
+    require!(
         fs::metadata(path)?.mode() & 0o006 == 0,
+        Denied,
         "every user can read or change it; remove the file to get a new token"
     );
     Ok(token)

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::reply::Unexported;
 use lunfs_api::{record, request};
 use lunfs_cli::name::DiskAt;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refuse, require};
 use lunfs_client::{control, location};
 use lunfs_host::export::abort_file_export;
 use lunfs_paths::resolve::{self, Resolved};
@@ -84,10 +84,11 @@ fn end_file_export(file: &Mount, force: bool) -> Result<Output> {
     let is_dead = |error: &anyhow::Error| error.downcast_ref().is_some_and(daemon::is_gone);
     // --force also cuts the clients off from a daemon that hangs.
     if !force && let Some(error) = errors.iter().find(|error| !is_dead(error)) {
-        bail!("cannot tell whether a daemon serves {shown}; nothing was done: {error:#}");
+        refuse!(Failed, "cannot tell whether a daemon serves {shown}; nothing was done: {error:#}");
     }
-    ensure!(
+    require!(
         force,
+        Failed,
         "no daemon serves {shown}; nothing was done. Its clients continue once the volume is \
          mounted at {mountpoint} again; --force gives them I/O errors instead"
     );
@@ -124,7 +125,7 @@ fn at_socket(path: &Path) -> Result<(Mount, String)> {
     let Some(mount) = server else {
         let errors = errors.iter().map(|e| format!("; one mount could not be queried: {e:#}"));
         let (shown, errors) = (path.display(), String::from_iter(errors));
-        bail!("{shown} is neither an export nor on a mounted lunfs volume{errors}")
+        refuse!(Invalid, "{shown} is neither an export nor on a mounted lunfs volume{errors}")
     };
     Ok((mount, socket))
 }

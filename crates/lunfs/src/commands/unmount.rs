@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
+use lunfs_client::failure::refuse;
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
@@ -121,13 +122,18 @@ fn select_mount(path: &Path) -> Result<Mount> {
     };
     if mounts.len() > 1 {
         let points: Vec<_> = mounts.iter().map(|one| one.point.display().to_string()).collect();
-        bail!("{shown} is mounted at {}; nothing was done. Name one of them", points.join(", "));
+        refuse!(
+            Invalid,
+            "{shown} is mounted at {}; nothing was done. Name one of them",
+            points.join(", ")
+        );
     }
     if let Some(mount) = mounts.pop() {
         return Ok(mount);
     }
     let point = control::find_mount(path)?.point;
-    bail!(
+    refuse!(
+        Invalid,
         "{shown} lies inside the mount at {point}; nothing was done. `lunfs unmount {point}` \
          unmounts the volume",
         point = point.display()
@@ -139,7 +145,7 @@ fn remove(mount: &Mount, options: &Options) -> Result<ExitCode> {
     let below = lunfs_host::mounted_below(mount);
     // The scan took time: a new mount may have replaced the dead one.
     if !force::is_dead(mount) {
-        bail!("the dead mount at {point} is gone; nothing was done to the current mount");
+        refuse!(Failed, "the dead mount at {point} is gone; nothing was done to the current mount");
     }
     rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
         .with_context(|| format!("cannot remove the dead mount at {point}"))?;
@@ -177,7 +183,7 @@ fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
     let daemon = match long_waits::show_during(mount, || force::unmount(mount, options.deadline))? {
         ForcedUnmount::Clean(taken_from) => return report_unmounted(mount, &taken_from, options),
         ForcedUnmount::WasDead => return report_removed(mount, &below, options),
-        ForcedUnmount::Unclean(why) => bail!(why),
+        ForcedUnmount::Unclean(why) => refuse!(Busy, "{why}"),
         ForcedUnmount::Detached(daemon) => daemon,
     };
     report_detached(&below);
@@ -193,7 +199,8 @@ fn force_unmount(mount: &Mount, options: &Options) -> Result<ExitCode> {
         }
         DaemonFate::Unknown => "its daemon could not be reached; if it runs, it will notice".into(),
     };
-    bail!(
+    refuse!(
+        Failed,
         "the mount at {point} is gone, but not cleanly: {daemon}. Synced data is safe; another \
          host or the next mount recovers it. Its log shows what it waited for"
     )

@@ -1,7 +1,8 @@
 //! How the hosts of a volume change locks: the option of `format` and `tune`, and its default.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
+use lunfs_client::failure::refuse;
 use lunfs_format::Locking;
 use lunfs_terminal::out::errln;
 
@@ -34,7 +35,8 @@ pub async fn choose(
     flag: Override,
 ) -> Result<Locking> {
     let array = match (array, wanted) {
-        (Err(why), Some(LockingMethod::Intents)) => bail!(
+        (Err(why), Some(LockingMethod::Intents)) => refuse!(
+            Unsupported,
             "intent records need a volume that is fenced by reservations, but {why}; no data was \
              changed"
         ),
@@ -49,7 +51,8 @@ pub async fn choose(
         && !flag.allow_unsafe_locking
         && let Some(why) = array.doubt_about_compare_and_write()
     {
-        bail!(
+        refuse!(
+            Unsupported,
             "{why}; no data was changed. Use `--locking intents`, or accept the risk with \
              --allow-unsafe-locking"
         );
@@ -61,7 +64,8 @@ pub async fn choose(
     };
     let Some(fault) = fault else { return Ok(Locking::CompareAndWrite) };
     if wanted.is_some() {
-        bail!(
+        refuse!(
+            Unsupported,
             "this array cannot lock by compare-and-write: {fault}; no data was changed. Use \
              `--locking intents`"
         );

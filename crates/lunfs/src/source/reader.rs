@@ -5,7 +5,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_format::{
     BLOCK, BlockNo, DecodeError, Geometry, Heartbeat, SUPERBLOCK_COPIES, SlotNo, Superblock,
 };
@@ -44,7 +45,7 @@ impl Reader {
     pub fn block(&self, at: BlockNo) -> Result<Vec<u8>> {
         if at.0 >= self.superblock.volume_blocks {
             let blocks = self.superblock.volume_blocks;
-            bail!("the volume has {blocks} blocks, there is no block {at}");
+            refuse!(Invalid, "the volume has {blocks} blocks, there is no block {at}");
         }
         self.bytes(at.offset(), BLOCK)
     }
@@ -100,9 +101,9 @@ fn superblock(source: &Source) -> Result<Superblock> {
     }
     let bytes = |at, len| read(source, at, len).ok();
     if let Some(traces) = lunfs_core::Traces::find_blocking(source.capabilities().size, bytes) {
-        bail!("{}: {}", source.path().display(), traces.advice());
+        refuse!(Invalid, "{}: {}", source.path().display(), traces.advice());
     }
-    bail!("{} holds no lunfs volume ({})", source.path().display(), refusals.join("; "))
+    refuse!(Invalid, "{} holds no lunfs volume ({})", source.path().display(), refusals.join("; "))
 }
 
 /// Reads aligned 4 KiB blocks, which every device accepts, and returns the requested range.

@@ -4,10 +4,11 @@
 use std::str::FromStr;
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::ValueEnum;
 use lunfs_api::record;
 use lunfs_api::reply::{Assumptions, Properties, Reservation};
+use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
 use lunfs_format::{Superblock, Timing, Trust};
 use lunfs_host::ImageFence;
@@ -149,7 +150,8 @@ pub async fn self_test(
 
 fn required(array: MaybeArray, wanted: Option<FenceMethod>) -> Result<MaybeArray> {
     match array {
-        Err(why) if wanted == Some(FenceMethod::Reservation) => bail!(
+        Err(why) if wanted == Some(FenceMethod::Reservation) => refuse!(
+            Unsupported,
             "this device cannot fence machines: {why}; no data was changed. Several machines need \
              a whole SCSI LUN or NVMe namespace with persistent reservations; for one \
              machine, use `--fence local`"
@@ -246,7 +248,7 @@ pub fn fence_of(reader: &Reader, slots: &[Slot]) -> (&'static str, Option<Reserv
             Support::Array(array) => Ok(array
                 .report(&hosts, locking, late_writes, array.trust(reader.superblock()))
                 .await),
-            Support::Lacking(why) => bail!(why),
+            Support::Lacking(why) => refuse!(Unsupported, "{why}"),
         }
     });
     (array::FENCE, report.inspect_err(|why| errln!("cannot read the keys: {why:#}")).ok())

@@ -1,9 +1,10 @@
 //! What a volume assumes of its array: the options of `format` and `tune`, and the test of the
 //! abort.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::reply::Assumptions;
+use lunfs_client::failure::refuse;
 use lunfs_format::{Abort, Trust};
 use lunfs_host::array::Array;
 use lunfs_host::array::probe::AbortTest;
@@ -47,14 +48,17 @@ impl TrustOptions {
     /// Refuses options that would have no effect. `array`: the one that is to fence the volume.
     pub fn ensure_applicable(self, array: Option<&Array>) -> Result<()> {
         if array.is_none() && (self.abort.is_some() || self.write_cache.is_some()) {
-            bail!(
+            refuse!(
+                Invalid,
                 "--abort and --write-cache need a volume that is fenced by reservations; no data \
                  was changed"
             );
         }
         let relies = matches!(self.abort, Some(AbortChoice::Test | AbortChoice::Trust));
         match array.and_then(Array::why_no_abort).filter(|_| relies) {
-            Some(why) => bail!("{why}, so the fence must rest on time; no data was changed"),
+            Some(why) => {
+                refuse!(Unsupported, "{why}, so the fence must rest on time; no data was changed")
+            }
             None => Ok(()),
         }
     }
@@ -86,7 +90,8 @@ impl TrustOptions {
                      rests on time)"
                 )));
             }
-            AbortTest::Skipped(why) if is_requested => bail!(
+            AbortTest::Skipped(why) if is_requested => refuse!(
+                Unsupported,
                 "the abort cannot be tested: {why}; no data was changed. If the vendor vouches for \
                  it, use `--abort trust`"
             ),

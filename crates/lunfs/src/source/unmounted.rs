@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use lunfs_api::reply::Properties;
+use lunfs_client::failure::refuse;
 use lunfs_client::{location, runtime};
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, read_superblock};
@@ -24,7 +25,10 @@ pub fn change(
     crate::logging::waits::show_with_core();
     let source = location::source_to_change(path)?;
     if let Some(user) = preflight::in_use(&source)? {
-        bail!("it is in use: {user}; nothing was changed. Name a mount point of the volume");
+        refuse!(
+            Busy,
+            "it is in use: {user}; nothing was changed. Name a mount point of the volume"
+        );
     }
     let lun = UringLun::open(&source, Access::ReadWrite)?;
     let identity = identity(false)?;

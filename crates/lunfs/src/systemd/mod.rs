@@ -23,7 +23,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 
 /// Whether systemd manages this mount namespace.
 pub fn manages_mounts() -> bool {
@@ -65,7 +66,7 @@ fn property(unit: &str, name: &str) -> String {
 fn systemctl(arguments: &[&str]) -> Result<()> {
     let output = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
     let output = output.context("cannot run systemctl")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    require!(output.status.success(), Failed, "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
 

@@ -11,8 +11,9 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_client::failure::{refusal, refuse, require};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::history::History;
@@ -78,8 +79,9 @@ pub fn start(request: &MountRequest) -> Result<()> {
     let has_ended = || ["inactive", "failed"].contains(&property(&unit, "ActiveState").as_str());
     if let Some(state @ Rejoin::Waiting(_)) = Rejoin::at(&request.dir) {
         let dir = request.dir.display();
-        ensure!(
+        require!(
             !request.is_by_hand,
+            Busy,
             "{dir}: {}. Nothing was done; `lunfs unmount {dir}` ends that wait",
             state.without_mount()
         );
@@ -88,7 +90,8 @@ pub fn start(request: &MountRequest) -> Result<()> {
         return ensure_mounted(&request.dir);
     }
     if poll(EXIT_TIMEOUT, || has_ended().then_some(())).is_none() {
-        bail!(
+        refuse!(
+            Busy,
             "{unit} still serves the users of an earlier mount here, or has a request on lost \
              storage; nothing was done. `journalctl -u '{unit}'` shows what it waits for"
         );
@@ -114,8 +117,10 @@ fn ensure_mounted(dir: &Path) -> Result<()> {
         return Ok(());
     }
     match Rejoin::at(dir) {
-        Some(state) => bail!("{}: {}", dir.display(), state.without_mount()),
-        None => bail!("nothing was mounted; `journalctl -u '{}'` has the log", unit_of(dir)),
+        Some(state) => refuse!(Failed, "{}: {}", dir.display(), state.without_mount()),
+        None => {
+            refuse!(Failed, "nothing was mounted; `journalctl -u '{}'` has the log", unit_of(dir))
+        }
     }
 }
 
@@ -129,7 +134,7 @@ fn explain(unit: &str, since: Duration, error: anyhow::Error) -> anyhow::Error {
         return error;
     }
     lines_to_stderr(&messages.join("\n"));
-    anyhow::anyhow!("nothing was mounted; `journalctl -u '{unit}'` has the log")
+    refusal!(Failed, "nothing was mounted; `journalctl -u '{unit}'` has the log")
 }
 
 /// Becomes the parent of the requested mount.
@@ -152,7 +157,11 @@ pub fn run(Options { name }: &Options) -> Result<ExitCode> {
     } else {
         let is_awaited = History::of(&request.dir)?.is_some_and(|history| !history.has_mounted);
         let dir = request.dir.display();
-        ensure!(is_awaited && !request.is_by_hand, "there is no dead mount at {dir}; {ADVICE}");
+        require!(
+            is_awaited && !request.is_by_hand,
+            Invalid,
+            "there is no dead mount at {dir}; {ADVICE}"
+        );
         parent.arg("--unattended");
     }
     Err(parent.arg("--").args([request.source, request.dir]).exec().into())
@@ -164,7 +173,7 @@ fn request_of_failed_unit(name: &str) -> Result<MountRequest> {
     let is_ours = ["lunfs", "fuse.lunfs"].contains(&of_unit("Type").as_str())
         && of_unit("LoadState") == "loaded";
     // A failed unmount starts this service too.
-    ensure!(is_ours && of_unit("ActiveEnterTimestampMonotonic") == "0", ADVICE);
+    require!(is_ours && of_unit("ActiveEnterTimestampMonotonic") == "0", Invalid, "{ADVICE}");
     let point = of_unit("Where");
     fs::create_dir_all(&point).with_context(|| format!("cannot create {point}"))?;
     let request = MountRequest {
@@ -210,7 +219,7 @@ fn has_dead_mount(dir: &Path) -> Result<bool> {
         // A parent of 0.6.0 that was killed while it waited has taken its evidence with it.
         None => {
             if let Some(state @ Rejoin::StaysOut(_)) = Rejoin::of(&mount) {
-                bail!("{} was fenced, and {state}; unmount and mount", dir.display());
+                refuse!(Stopped, "{} was fenced, and {state}; unmount and mount", dir.display());
             }
             if cause::is_fenced(&mount) {
                 History::update(dir, |history| history.end = End::Fence)?;

@@ -7,7 +7,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 
 use super::request::MountRequest;
 use super::{escape, query, systemctl};
@@ -41,7 +42,7 @@ impl Unit {
             let quoted = keys.into_iter().flat_map(|key| value(key).split_whitespace());
             quoted.map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect()
         };
-        ensure!(!value("ActiveState").is_empty(), "systemd does not answer");
+        require!(!value("ActiveState").is_empty(), Failed, "systemd does not answer");
         Ok(Unit {
             is_active: ["active", "activating", "reloading"].contains(&value("ActiveState")),
             has_run: value("InactiveExitTimestampMonotonic") != "0",

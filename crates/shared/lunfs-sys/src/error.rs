@@ -11,6 +11,7 @@ pub struct HostError {
     message: String,
     source: Option<io::Error>,
     is_timeout: bool,
+    is_invalid: bool,
     failure: Option<Box<Failure>>,
 }
 
@@ -20,7 +21,18 @@ pub type Result<T, E = HostError> = std::result::Result<T, E>;
 impl HostError {
     /// An error that no system call caused.
     pub fn new(message: impl Into<String>) -> HostError {
-        HostError { message: message.into(), source: None, is_timeout: false, failure: None }
+        let message = message.into();
+        HostError { message, source: None, is_timeout: false, is_invalid: false, failure: None }
+    }
+
+    /// An argument is not what the command needs.
+    pub fn invalid(message: impl Into<String>) -> HostError {
+        HostError { is_invalid: true, ..HostError::new(message) }
+    }
+
+    /// Whether it is about an unfit argument.
+    pub fn is_invalid(&self) -> bool {
+        self.is_invalid
     }
 
     /// An error that a system call caused.

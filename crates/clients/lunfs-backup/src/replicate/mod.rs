@@ -16,12 +16,13 @@ mod site;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::transfer::Version;
 use lunfs_api::watchlist::Routine;
 use lunfs_cli::backup::output::{Replicated, ReplicatedSubject};
 use lunfs_cli::backup::{Destination, Replicate};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_expected::{Expectations, Limit, REPLICA_AGE_MAX};
 use lunfs_format::xattr::ORIGINAL_XATTR;
 use lunfs_mover::plan::{REPLICATED, State, digest, id_of};
@@ -44,8 +45,9 @@ use crate::subjects::{Subject, Subjects};
 pub fn run(options: &Replicate, json: bool) -> Result<()> {
     let Some(destination) = &options.to else { return serve::run() };
     let subjects = Subjects::of(&options.selection, Routine::Replication, destination.to_string());
-    ensure!(
+    require!(
         !options.new_source || subjects.all.len() == 1,
+        Invalid,
         "--new-source is for one VM or disk at a time; nothing was done"
     );
     let mut lists = Expectations::read();
@@ -87,8 +89,9 @@ pub fn run(options: &Replicate, json: bool) -> Result<()> {
     if json {
         out::json(Replicated { subjects: rows });
     }
-    ensure!(
+    require!(
         failed == 0,
+        Failed,
         "{failed} of {all} have failed; their replicas keep their earlier snapshots, and the \
          next run resumes"
     );
@@ -154,7 +157,7 @@ impl<'a> Run<'a> {
             }
             errln!("{}: a daemon was restarted, so this resumes", subject.name);
         }
-        bail!("its daemon keeps restarting")
+        refuse!(Failed, "its daemon keeps restarting")
     }
 
     fn attempt(&mut self, source: Source, row: &mut ReplicatedSubject) -> Result<u64> {
@@ -189,8 +192,9 @@ impl<'a> Run<'a> {
     fn replica_of(&mut self, disk: &Disk) -> Result<Replica> {
         let (name, shown) = (disk.path(), disk.shown());
         let first = self.taken.entry(name.clone()).or_insert_with(|| shown.clone());
-        ensure!(
+        require!(
             *first == shown,
+            Invalid,
             "{shown} would have the same replica as {first}: rename one, or give each volume a \
              directory of its own with --to"
         );

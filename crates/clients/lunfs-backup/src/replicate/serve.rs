@@ -4,9 +4,10 @@ use std::io::{self, BufRead, Read as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_format::xattr::{ORIGINAL_XATTR, TOGETHER_XATTR};
 use lunfs_mover::plan::REPLICATED;
 use lunfs_mover::receive::{self, ReceiveRequest};
@@ -29,7 +30,7 @@ pub fn run() -> Result<()> {
         .context("the request is invalid, or of a later version: upgrade this machine")?;
     let path = PathBuf::from(decode(&dir));
     let is_directory = matches!(resolve::target(&path)?, Target::Directory(_));
-    ensure!(is_directory, "{dir} is no directory of a mounted volume");
+    require!(is_directory, Invalid, "{dir} is no directory of a mounted volume");
     let replicas =
         wanted.iter().map(|wanted| replica(&path, wanted)).collect::<Result<Vec<_>>>()?;
     let mut reply = Reply::default();
@@ -78,7 +79,11 @@ fn replica(dir: &Path, wanted: &Replica) -> Result<Disk> {
     let name = &wanted.name;
     let below = PathBuf::from(decode(name));
     let is_below = below.components().all(|part| matches!(part, Component::Normal(_)));
-    ensure!(is_below && !name.is_empty(), "{name} is not below the directory of the replicas");
+    require!(
+        is_below && !name.is_empty(),
+        Invalid,
+        "{name} is not below the directory of the replicas"
+    );
     let path = dir.join(below);
     let has_lineage =
         |real: PathBuf| anyhow::Ok(Disk::find(&real)?.lineage()?.as_ref() == Some(&wanted.lineage));
@@ -97,8 +102,9 @@ fn replica(dir: &Path, wanted: &Replica) -> Result<Disk> {
 
 fn state(replica: &Disk) -> Result<String> {
     if let Some(history) = replica.find_history()? {
-        ensure!(
+        require!(
             history.role.is_some(),
+            Invalid,
             "{} is no replica. If it was promoted, it has the newer data: do not demote it, and \
              stop this replication",
             replica.shown()
@@ -118,7 +124,7 @@ fn conclude(
     receive::common_snapshot(replicas, Some(snapshot))?;
     if let Some(ReplicatedVm { definition, disks }) = &vm {
         let disks = &Vec::from_iter(disks.iter().zip(replicas));
-        ensure!(!disks.is_empty(), "the definition has no disks");
+        require!(!disks.is_empty(), Invalid, "the definition has no disks");
         let (stem, write) = (&format!("{}.replica", definition.name), placement::replace);
         Beside { definition, stem, disks, version: snapshot, write }.write_all()?;
     }

@@ -9,9 +9,9 @@ use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use lunfs_cli::backup::Destination;
-use lunfs_client::failure::io_kind_of;
+use lunfs_client::failure::{io_kind_of, refusal};
 use lunfs_terminal::out::errln;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -163,7 +163,7 @@ impl<'a> Site<'a> {
         let mut failures = Vec::new();
         for _ in 0..self.unreachable.len() {
             let reply = match self.unreachable[self.current].clone() {
-                Some(why) => Err(anyhow!("{why}")),
+                Some(why) => Err(refusal!(Failed, "{why}")),
                 None => self.ask(replicas, Action::State, &mut |_| Ok(())),
             };
             match reply {
@@ -173,7 +173,7 @@ impl<'a> Site<'a> {
             }
             self.current = (self.current + 1) % self.unreachable.len();
         }
-        Err(anyhow!("{}", failures.join("; ")))
+        Err(refusal!(Failed, "{}", failures.join("; ")))
     }
 
     /// Sends a request, and then what `stream` writes.
@@ -224,7 +224,7 @@ impl<'a> Site<'a> {
                 if output.status.code().is_none_or(|code| code == UNREACHABLE) {
                     self.unreachable[self.current] = Some(why.clone());
                 }
-                return Err(anyhow!("{why}"));
+                return Err(refusal!(Failed, "{why}"));
             }
             sent => sent?,
         }

@@ -4,8 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, value_parser};
+use lunfs_client::failure::require;
 use lunfs_terminal::time;
 
 use super::Selection;
@@ -69,7 +70,11 @@ impl FromStr for Destination {
                 (hosts.split(',').map(|host| host.replace(['[', ']'], "")).collect(), dir)
             }
         };
-        ensure!(hosts.iter().all(|host: &String| !host.is_empty()), "the name of a host is empty");
+        require!(
+            hosts.iter().all(|host: &String| !host.is_empty()),
+            Invalid,
+            "the name of a host is empty"
+        );
         Ok(Destination { hosts, dir: format!("/{}", dir.trim_end_matches('/')) })
     }
 }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::request::{self, PARTIAL_SUFFIX};
 use lunfs_api::{ErrorKind, Failure};
@@ -15,6 +15,7 @@ use rustix::process::{Signal, getpid, kill_process, setsid};
 
 use super::saved::{Directory, Saved};
 use crate::control;
+use crate::failure::require;
 
 const TICK: Duration = Duration::from_millis(200);
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -76,8 +77,9 @@ pub fn start_part(mount: &Mount, start: &dyn Fn() -> Result<Job>) -> Result<Job>
 
 /// Fails once the job is cancelled.
 pub fn ensure_not_cancelled() -> Result<()> {
-    ensure!(
+    require!(
         !WORKER.get().is_some_and(|worker| worker.directory.is_cancelled()),
+        Failed,
         "the job was cancelled"
     );
     Ok(())

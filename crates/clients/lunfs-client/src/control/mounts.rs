@@ -24,7 +24,7 @@ pub fn find_mount(path: &Path) -> Result<Mount> {
         if let Some(mount) = mount_of(&name)?.filter(Mount::is_volume) {
             return Ok(mount);
         }
-        Err(HostError::new(match mount_points_of(&name)? {
+        Err(HostError::invalid(match mount_points_of(&name)? {
             points if points.is_empty() => format!("{shown} is not on a mounted lunfs volume"),
             points => {
                 format!("{shown} is mounted at {}; name such a mount point", points.join(", "))
@@ -62,7 +62,7 @@ fn resolved_on_mount(
 ) -> Result<(Mount, PathBuf)> {
     with_timeout(path, move |path| {
         let not_mounted =
-            || HostError::new(format!("{} is not on a mounted lunfs volume", path.display()));
+            || HostError::invalid(format!("{} is not on a mounted lunfs volume", path.display()));
         let name = resolve(path).or_else(|missing| {
             if missing.kind().is_none() {
                 return Err(missing);
@@ -79,7 +79,7 @@ fn resolved_on_mount(
         let file = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         if file(path) != file(&name) {
             fs::metadata(path).map_err(|e| HostError::io(path.display().to_string(), e))?;
-            return Err(HostError::new(format!(
+            return Err(HostError::invalid(format!(
                 "{} and {} differ: a directory was renamed; nothing was done: give the absolute \
                  path",
                 name.display(),

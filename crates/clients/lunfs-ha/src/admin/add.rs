@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_rules::ha::lock::{Mode, Outcome};
 use lunfs_rules::ha::records::{KNOWS_ANY_NAME, Needs, Wanted, Workload};
 use lunfs_rules::is_plain_name;
@@ -69,7 +70,7 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
     ensure_not_moving(site, name)?;
     let is_domain = request.command.is_empty() && old.as_ref().is_none_or(|old| old.is_domain);
     if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
-        bail!("{name} is a domain; remove it first to make it a command");
+        refuse!(Exists, "{name} is a domain; remove it first to make it a command");
     }
     if old.is_none() {
         ensure_name_is_known(site, name)?;
@@ -118,7 +119,8 @@ fn ensure_name_is_known(site: &Site, name: &str) -> Result<()> {
     let Some(old) = reports.iter().find(|report| report.version < KNOWS_ANY_NAME) else {
         return Ok(());
     };
-    bail!(
+    refuse!(
+        Unsupported,
         "lunfs on host {} accepts only letters, digits and ._-+:@ in a name; nothing was done. \
          Upgrade it, or run `lunfs ha forget` if that machine is gone",
         old.host
@@ -138,8 +140,9 @@ pub fn volume_of_domain(name: &str) -> Result<Option<PathBuf>> {
 
 fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     let home = site.catalog()?.new_home.unwrap_or_default();
-    ensure!(
+    require!(
         !home.leaving.contains_key(name),
+        Busy,
         "{name} is moving to {}; nothing was done",
         home.point
     );
@@ -188,8 +191,9 @@ pub(super) fn ensure_unique(site: &Site, name: &str, domain: Option<&Domain>) ->
                 Some(domain) => has_uuid(domain, || other.read_or_default(known))?,
                 None => false,
             };
-            ensure!(
+            require!(
                 !is_same,
+                Exists,
                 "the workload {known} of {point} has the name or the UUID of {name}, and both \
                  would start it; nothing was done"
             );
@@ -229,8 +233,9 @@ fn add_domain(
     let is_here = domain.is_running();
     let is_locked = !domains::tickets(site, &domain)?.is_empty();
     ensure_unique(site, &domain.name, Some(&domain))?;
-    ensure!(
+    require!(
         !is_replaced || is_locked || locks::peek(site, &table::lock_of(name))?.is_free,
+        Busy,
         "{name} runs already, under the lock of {}; nothing was done. Repeat this there",
         locks::holders(site, &table::lock_of(name))
     );
@@ -239,7 +244,8 @@ fn add_domain(
         needs.allows_unfenced.get_or_insert(false);
     }
     if let Some(device) = needs.unfenced.first().filter(|_| needs.allows_unfenced == Some(false)) {
-        bail!(
+        refuse!(
+            Unsupported,
             "nothing fences {device}: after a failover, writes of the old machine may still reach \
              it. Nothing was done; move it to a volume, or add --unfenced-devices"
         );
@@ -248,7 +254,8 @@ fn add_domain(
         needs.allows_local_state.get_or_insert(false);
     }
     if let Some(state) = needs.state_at_risk().filter(|_| is_replaced) {
-        bail!(
+        refuse!(
+            Unsupported,
             "only this machine has {state}, so {name} would fail over with a new TPM or new UEFI \
              variables. Nothing was done; move that to a volume as docs/ha.md says, or add \
              --local-state"
@@ -267,7 +274,10 @@ fn add_domain(
             domains::claim(site, &domain, workload, Mode::Exclusive)?.ask_through_hold_off()?;
         if !matches!(outcome, Outcome::Granted(_)) {
             let holders = locks::holders(site, &table::lock_of(name));
-            bail!("{name} runs here, but its lock is held by {holders}; end one of the two");
+            refuse!(
+                Busy,
+                "{name} runs here, but its lock is held by {holders}; end one of the two"
+            );
         }
     }
     Ok(domain)
@@ -276,7 +286,11 @@ fn add_domain(
 /// Reads the definition of a domain from this machine's libvirt.
 fn describe(name: &str) -> Result<String> {
     let xml = Domain::named(name).portable_definition()?;
-    ensure!(Xml::parse(&xml)?.name() == Some(name), "{name} is not the name of its domain");
+    require!(
+        Xml::parse(&xml)?.name() == Some(name),
+        Invalid,
+        "{name} is not the name of its domain"
+    );
     Ok(xml)
 }
 
@@ -302,7 +316,7 @@ mod tests {
     use super::*;
 
     fn unreadable() -> Result<Definition> {
-        bail!("Input/output error")
+        anyhow::bail!("Input/output error")
     }
 
     /// After a failed read, `ha add --priority` stored this machine's outdated disks.

@@ -17,14 +17,16 @@ pub mod rules;
 pub mod scope;
 pub mod workloads;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 
 use crate::guard::proxmox;
 
 /// Fails on Proxmox VE, since two managers would start the same VM twice.
 pub fn ensure_no_proxmox() -> Result<()> {
-    ensure!(
+    require!(
         !proxmox::is_installed(),
+        Unsupported,
         "this is Proxmox VE, whose own HA restarts VMs: use `ha-manager add`"
     );
     Ok(())

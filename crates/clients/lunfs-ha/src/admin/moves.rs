@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ha::WorkloadState;
 use lunfs_api::record;
+use lunfs_client::failure::require;
 use lunfs_rules::ha::placement::Move;
 use lunfs_rules::ha::records::{Report, Table};
 use lunfs_rules::ha::view::{Availability, Departure, Member, View};
@@ -74,7 +75,7 @@ fn on_volumes_of(
         result = result.and(done.with_context(|| site.point.display().to_string()));
     }
     result?;
-    ensure!(is_known, unknown(host));
+    require!(is_known, NotFound, "{}", unknown(host));
     Ok(())
 }
 
@@ -182,8 +183,9 @@ pub fn forget(sites: &[Site], host: &str) -> Result<()> {
         let member = view.members().into_iter().find(|member| member.host == host);
         let member = member.with_context(|| unknown(host))?;
         let is_idle = matches!(member.availability, Availability::Down | Availability::NoAgent);
-        ensure!(
+        require!(
             is_idle && member.running.is_empty(),
+            NotEmpty,
             "host {host} has an agent or workloads; nothing was done"
         );
         site.records::<Report>()?.remove(&table::report_of(host))?;

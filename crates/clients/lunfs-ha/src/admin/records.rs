@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_terminal::out::errln;
 
 use crate::site::Site;
@@ -31,7 +32,11 @@ pub fn wait(old: &Site, limit: Duration) -> Result<()> {
             }
         }
         let names = Vec::from_iter(left.into_keys()).join(", ");
-        ensure!(waited < limit, "not moved yet: {names}. The order stands until you add --abort");
+        require!(
+            waited < limit,
+            Failed,
+            "not moved yet: {names}. The order stands until you add --abort"
+        );
         std::thread::sleep(locks::POLL);
     }
 }

@@ -1,6 +1,7 @@
 //! Adds and removes the rules that keep workloads apart, together, or on named machines.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
+use lunfs_client::failure::{refuse, require};
 use lunfs_rules::ha::records::{KNOWS_CATALOG, Report};
 use lunfs_rules::ha::rules::{self, Demand, Rule};
 use lunfs_terminal::out::errln;
@@ -16,7 +17,10 @@ pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
     }
     let is_too_old = |report: &&Report| report.version < KNOWS_CATALOG && view.is_current(report);
     if let Some(Report { host, .. }) = view.reports.iter().find(is_too_old) {
-        bail!("the agent of host {host} would not obey it: upgrade lunfs there first");
+        refuse!(
+            Unsupported,
+            "the agent of host {host} would not obey it: upgrade lunfs there first"
+        );
     }
     if let Demand::On(hosts) = &rule.demand {
         let members = view.members();
@@ -24,13 +28,13 @@ pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
             errln!("no agent has run on a host {host} yet");
         }
     } else {
-        ensure!(rule.workloads.len() > 1, "this rule needs two workloads");
+        require!(rule.workloads.len() > 1, Invalid, "this rule needs two workloads");
     }
     site.change_catalog(|catalog| {
         catalog.rules.insert(name.into(), rule);
         match rules::contradiction(&catalog.rules) {
             Some([a, b]) => {
-                bail!("{a} and {b} cannot be both together and apart; nothing was done")
+                refuse!(Invalid, "{a} and {b} cannot be both together and apart; nothing was done")
             }
             None => Ok(()),
         }
@@ -41,7 +45,7 @@ pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
 pub fn remove(site: &Site, name: &str) -> Result<()> {
     site.change_catalog(|catalog| {
         let is_known = catalog.rules.remove(name).is_some();
-        ensure!(is_known, "there is no rule {name}; `lunfs ha rule list` shows them");
+        require!(is_known, NotFound, "there is no rule {name}; `lunfs ha rule list` shows them");
         Ok(())
     })
 }

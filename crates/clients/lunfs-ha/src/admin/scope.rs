@@ -2,8 +2,9 @@
 //!
 //! Invariant: a volume that cannot be read is never taken for one without workloads.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use lunfs_api::ha::{Problem, Summary};
+use lunfs_client::failure::refuse;
 use lunfs_client::location::shown;
 
 use crate::site::Site;
@@ -38,7 +39,11 @@ pub fn find<'s>(
         ([], []) => unread,
         ([], [only]) => unread.map(|_| Some(*only)),
         ([], several) | (several, _) => {
-            bail!("several volumes have {what}: name {} with --volume", points_of(several))
+            refuse!(
+                Invalid,
+                "several volumes have {what}: name {} with --volume",
+                points_of(several)
+            )
         }
     }
 }

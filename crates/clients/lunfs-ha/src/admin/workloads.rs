@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::ha::{self, WorkloadState};
+use lunfs_client::failure::{refuse, require};
 use lunfs_rules::ha::records::{Catalog, Wanted};
 use lunfs_rules::quoted;
 use lunfs_terminal::out::errln;
@@ -60,8 +61,9 @@ pub fn remove(site: &Site, name: &str) -> Result<ha::Workload> {
     let table = site.change_table(|table| {
         let workload = table::get(table, name)?;
         let is_stopped = is_free && !workload.is_due();
-        ensure!(
+        require!(
             workload.is_domain || is_stopped || last.state == WorkloadState::Dormant,
+            Busy,
             "{name} is a command that may be running; run `lunfs ha stop {}` first",
             quoted(name)
         );
@@ -99,7 +101,7 @@ pub fn prepare_start(site: &Site, name: &str, is_forced: bool) -> Result<()> {
     // This machine may have an edit, and no agent that has stored it.
     let domain = Domain { name: name.into(), uuid: site.read::<Definition>(name)?.uuid() };
     let Some(why) = merge::update_idle(site, &domain)?.refusal(name) else { return Ok(()) };
-    ensure!(is_forced, "{name} is not started: {why}");
+    require!(is_forced, Failed, "{name} is not started: {why}");
     site.records()?.update(name, |stored: &mut Definition| Ok(stored.doubt.take())).map(drop)
 }
 
@@ -135,15 +137,16 @@ fn ensure_progress(row: ha::Workload, waited: Duration, limit: Duration) -> Resu
     let ha::Workload { name, state, error, .. } = row;
     let why = error.unwrap_or_default();
     match state {
-        WorkloadState::Failed => bail!("{name} has failed: {why}"),
+        WorkloadState::Failed => refuse!(Failed, "{name} has failed: {why}"),
         WorkloadState::Paused | WorkloadState::Stalled => {
-            bail!("{name} makes no progress: {why}. See `lunfs ha status`")
+            refuse!(Failed, "{name} makes no progress: {why}. See `lunfs ha status`")
         }
-        WorkloadState::Unplaced if waited > FIRST_REPORT => bail!(
+        WorkloadState::Unplaced if waited > FIRST_REPORT => refuse!(
+            Failed,
             "no machine can start {name}: {why}. It starts when one can; see `lunfs ha status`"
         ),
         state if waited > limit => {
-            bail!("{name} is still {state}; the order stands. See `lunfs ha status`")
+            refuse!(Failed, "{name} is still {state}; the order stands. See `lunfs ha status`")
         }
         _ => Ok(()),
     }

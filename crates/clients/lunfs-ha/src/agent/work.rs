@@ -4,7 +4,8 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_rules::ha::agent::{Failure, Job};
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::Mode;
@@ -144,7 +145,7 @@ impl<'s> Work<'s> {
         let mut child = reaper::spawn(ticket, command)?;
         let has_started = reaper::has_started(ticket, &mut child)?;
         std::thread::spawn(move || child.wait());
-        ensure!(has_started, "cannot run {program}: it is missing or not executable");
+        require!(has_started, Invalid, "cannot run {program}: it is missing or not executable");
         Ok(())
     }
 
@@ -177,7 +178,11 @@ impl<'s> Work<'s> {
             Some(_) => site.read(&domain.name)?,
             None if domain.config()?.is_none() => return Ok(()),
             None => {
-                ensure!(locks::peek(site, &lock_of(&domain.name))?.is_free, "its lock is held");
+                require!(
+                    locks::peek(site, &lock_of(&domain.name))?.is_free,
+                    Busy,
+                    "its lock is held"
+                );
                 merge::update_idle(site, domain)?
             }
         };
@@ -208,7 +213,9 @@ fn start_domain(domain: &Domain, stored: &Definition) -> Result<()> {
     snapshots::disown_if_untracked(domain)?;
     // This machine may have it under a former name. Its UUID finds it.
     merge::define(domain, stored).or_else(|error| {
-        ensure!(domain.config()?.is_none() && domain.take_name().is_ok(), error);
+        if domain.config()?.is_some() || domain.take_name().is_err() {
+            return Err(error);
+        }
         merge::define(domain, stored)
     })?;
     pools::refresh(&Xml::parse(&stored.xml)?);

@@ -33,7 +33,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_client::process::{Families, Process};
 use lunfs_rules::Instant;
 use lunfs_rules::ha::cause::Cause;
@@ -108,7 +109,10 @@ pub fn ensure(launch: Launch) -> Result<Duration> {
     let path = Path::new(DIRECTORY).join(READY);
     while !File::open(&path).is_ok_and(|file| file.try_lock_shared().is_err()) {
         if boottime().since(began) > START_TIMEOUT {
-            bail!("the guard does not start; see `journalctl -u lunfs-guard` or /run/lunfs/log");
+            refuse!(
+                Failed,
+                "the guard does not start; see `journalctl -u lunfs-guard` or /run/lunfs/log"
+            );
         }
         if boottime() >= next_start {
             launch().context("cannot start the guard")?;

@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
 use lunfs_cli::name::DiskAt;
+use lunfs_client::failure::{refusal, require};
 use lunfs_client::location;
 use lunfs_image::blob::Blob as _;
 use lunfs_image::chain::{Graph, Scope, format_of};
@@ -42,7 +43,7 @@ pub(super) fn open(from: &Path, declared: &ImportOptions) -> Result<Opened> {
     if !is_raw && is_packed(&file.bytes_up_to(0, HEAD)?, file.len, declared) {
         return Ok(Opened::Pending(Pending::File(file)));
     }
-    ensure!(declared.member.is_none(), "it is not an archive: omit --from-member");
+    require!(declared.member.is_none(), Invalid, "it is not an archive: omit --from-member");
     let scope = if declared.is_trusted { Scope::Trusted } else { Scope::Below(dirs) };
     let format = declared.format.or((is_raw && declared.is_attached).then_some("raw"));
     Image::of(file, format, scope, declared.is_alone).map(Opened::Ready)
@@ -56,7 +57,7 @@ fn resolve(from: &Path) -> Result<PathHandle> {
     };
     let missing = match PathHandle::find(from) {
         Ok(found) => return Ok(found),
-        Err(missing) => anyhow!("{}", missing.full_message()),
+        Err(missing) => refusal!(NotFound, "{}", missing.full_message()),
     };
     Err(match from.to_str().is_some_and(is_snapshot) {
         true => missing.context("a snapshot is copied only without --size and --format"),

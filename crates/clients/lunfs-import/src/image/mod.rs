@@ -25,7 +25,8 @@ mod remote;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
+use lunfs_client::failure::{failure_of, refused};
 use lunfs_client::location;
 use lunfs_image::chain::Graph;
 use lunfs_image::detect::{Kind, kind};
@@ -80,7 +81,8 @@ impl Opened {
             None => local::open(from, declared),
         };
         opened.map_err(|why| {
-            anyhow!("cannot read {shown}: {why:#}; nothing was done{}", advice(&why))
+            let text = format!("cannot read {shown}: {why:#}; nothing was done{}", advice(&why));
+            refused(failure_of(&why).kind, text)
         })
     }
 }

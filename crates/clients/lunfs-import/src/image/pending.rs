@@ -6,8 +6,9 @@ use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::Result;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refusal, require};
 use lunfs_image::blob::Blob as _;
 use lunfs_image::chain::Scope;
 use lunfs_image::detect::HEAD;
@@ -68,7 +69,7 @@ impl Pending {
             Pending::File(file) => file,
             Pending::Remote { source, len, format } => {
                 let [has, room] = Size::contrasted(len, free);
-                ensure!(len <= free, "it has {has}, and {room} are free");
+                require!(len <= free, NoSpace, "it has {has}, and {room} are free");
                 fetch(&source, format, target, cancelled)?
             }
         };
@@ -89,7 +90,11 @@ impl Pending {
             }
             file = unpacked;
         } else {
-            ensure!(declared.member.is_none(), "it is not an archive: omit --from-member");
+            require!(
+                declared.member.is_none(),
+                Invalid,
+                "it is not an archive: omit --from-member"
+            );
         }
         Image::of(file, declared.format, Scope::SelfContained, declared.is_alone)
     }
@@ -104,9 +109,14 @@ fn progress(total: u64) -> unpack::Progress {
 fn explain_limit(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref::<Exceeded>() {
         Some(&Exceeded::Length(max)) => {
-            anyhow!("it unpacks to more than {}. If it is that large, specify --size", Size(max))
+            refusal!(
+                Invalid,
+                "it unpacks to more than {}. If it is that large, specify --size",
+                Size(max)
+            )
         }
-        Some(&Exceeded::Allocated(max)) => anyhow!(
+        Some(&Exceeded::Allocated(max)) => refusal!(
+            NoSpace,
             "it unpacks to more than {} of data: that is half of what is free on the volume, and \
              the disk needs the same again",
             Size(max)

@@ -13,9 +13,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refusal, require};
 use lunfs_format::xattr::CONVERSION_XATTR;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::kill_on_parent_exit;
@@ -40,7 +41,9 @@ pub fn program() -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain([Path::new("/usr/libexec").into()]);
     let found = dirs.map(|dir| dir.join(PROGRAM)).find(|file| file.is_file());
-    found.with_context(|| format!("--convert needs {PROGRAM}, which is in the package virt-v2v"))
+    found.ok_or_else(|| {
+        refusal!(Unsupported, "--convert needs {PROGRAM}, which is in the package virt-v2v")
+    })
 }
 
 /// The mark is the name of the snapshot.
@@ -85,8 +88,9 @@ pub fn undo_interrupted(disks: &[Disk]) -> Result<()> {
     };
     let (began, _) = version.created;
     for disk in disks {
-        ensure!(
+        require!(
             disk.handle()?.metadata()?.mtime() < began + DURATION_MAX,
+            Invalid,
             "a conversion of {shown} was interrupted, and a guest may have run since. Roll the \
              disks of its VM back to {before:?}, or keep them; then delete that snapshot"
         );
@@ -128,12 +132,13 @@ fn run(vm: &Vm, disks: &[Disk]) -> Result<()> {
     let errors = String::from_utf8_lossy(&output.stderr);
     let errors = Vec::from_iter(errors.lines().filter(|line| !line.is_empty()));
     let last = errors[errors.len().saturating_sub(QUOTED_MAX)..].join(" ");
-    ensure!(output.status.success(), "virt-v2v has failed ({}): {last}", output.status);
+    require!(output.status.success(), Failed, "virt-v2v has failed ({}): {last}", output.status);
     let printed = String::from_utf8_lossy(&output.stdout);
     let warnings = printed.lines().filter(|line| line.contains(": warning: "));
     warnings.chain(errors).for_each(|warning| errln!("{warning}"));
-    ensure!(
+    require!(
         printed.contains(SUCCESS),
+        Unsupported,
         "virt-v2v has no virtio drivers for this guest; Windows needs /usr/share/virtio-win"
     );
     // Before the mark goes: a crash in between would leave a part of the changes without it.

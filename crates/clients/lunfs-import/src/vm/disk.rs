@@ -3,12 +3,13 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::source::{Description, Origin, Properties, SourceState, VmwareDisk};
 use lunfs_api::transfer::{Peer, Pending, Role, RoleKind, TransferStep, Version};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_client::job;
 use lunfs_format::Feature;
 use lunfs_format::xattr::{IMPORTED_VM_XATTR, IMPORTED_XATTR, LINEAGE_XATTR};
@@ -176,8 +177,9 @@ impl<'a> Transfer<'a> {
         // Another disk of this VM may have brought it meanwhile.
         let is_there = base.to.exists()?;
         let bytes = if is_there { 0 } else { base.copy()? };
-        ensure!(
+        require!(
             !is_there || base.has_identity()? && !base.lacks_snapshots()?,
+            Invalid,
             "{shown} is no longer the base that was imported: delete it, which its clones outlive"
         );
         base.name(is_there)?;
@@ -305,7 +307,12 @@ impl<'a> Transfer<'a> {
         }
         let features = self.to.call(request::Info)?.properties.features.unwrap_or_default();
         let has_them = features.iter().any(|name| name == Feature::Anchors.name());
-        ensure!(has_them, "{} is a shared disk: run `lunfs upgrade` first", self.to.shown());
+        require!(
+            has_them,
+            Unsupported,
+            "{} is a shared disk: run `lunfs upgrade` first",
+            self.to.shown()
+        );
         Ok(())
     }
 
@@ -316,8 +323,9 @@ impl<'a> Transfer<'a> {
         }
         let is_own = |role: &Role| role.peer.as_ref().is_some_and(|peer| peer.id == self.peer.id);
         let Some(role) = to.history()?.role.filter(is_own) else { return Ok(()) };
-        ensure!(
+        require!(
             role.is_complete && self.has_identity()?,
+            Exists,
             "another import has written {}: delete it",
             to.shown()
         );

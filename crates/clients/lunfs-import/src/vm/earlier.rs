@@ -6,10 +6,9 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::Result;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::require;
 use lunfs_format::xattr::IMPORTED_VM_XATTR;
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
@@ -46,7 +45,7 @@ fn ensure_disks_exist(layout: &Layout, files: &[File], shown: &str) -> Result<()
              locked as `create`",
             encode(disk)
         );
-        ensure!(places::existing(disk)?.is_some(), refused(ErrorKind::Exists, why));
+        require!(places::existing(disk)?.is_some(), Exists, "{why}");
     }
     Ok(())
 }
@@ -167,7 +166,7 @@ impl VmImport<'_> {
              up. Leave it out with --except, or import it beside with another --name or --vmid; \
              {shown}"
         );
-        ensure!(is_same, refused(ErrorKind::Exists, why));
+        require!(is_same, Exists, "{why}");
         Ok(())
     }
 }

@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::{Context, Result};
 use lunfs_api::transfer::Peer;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{if_found, refused};
+use lunfs_client::failure::{if_found, require};
 use lunfs_format::xattr::IMPORTED_VM_XATTR;
 use lunfs_image::survey::Found;
 use lunfs_mover::plan::digest;
@@ -65,7 +64,7 @@ pub(super) fn ensure_unused(to: &Path, id: u32, key: &str) -> Result<()> {
     let mut imports = Taken::read(to)?.imported.into_iter();
     let is_taken = imports.any(|(other, taken)| taken == id && other != key);
     let why = format!("the import of another VM has the ID {id}: give another --vmid");
-    ensure!(!is_taken, refused(ErrorKind::Exists, why));
+    require!(!is_taken, Exists, "{why}");
     Ok(())
 }
 
@@ -102,7 +101,7 @@ impl Taken {
             return Ok(());
         }
         let Target::Directory(images) = resolve::target(images)? else { return Ok(()) };
-        ensure!(images.is_complete, "a member of the pool may have any ID");
+        require!(images.is_complete, Failed, "a member of the pool may have any ID");
         for part in images.parts {
             for name in names(&part.path)? {
                 let Ok(id) = name.parse() else { continue };

@@ -1,6 +1,7 @@
 //! What the sources say about one VM: its disks, its snapshots, and its obstacles.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_format::{BLOCK, EXTENT_BLOCKS, SIZE_MAX};
 use lunfs_image::sources::{Location, Sources};
 use lunfs_image::survey::{Found, VmDisk};
@@ -159,7 +160,7 @@ impl<'a> Inspected<'a> {
 
     fn open(&self, disk: &lunfs_vmware::Disk) -> Result<Disk> {
         let opened = self.found.open(self.sources(), disk, self.sign_of_life.is_some())?;
-        ensure!(opened.size <= SIZE_MAX, "a disk has at most {}", Size(SIZE_MAX));
+        require!(opened.size <= SIZE_MAX, Invalid, "a disk has at most {}", Size(SIZE_MAX));
         chains::ensure_no_writer(&opened.chain)?;
         let packed = opened.packed.as_ref().map_or(0, |file| file.size());
         let of_links = opened.chain.check_each()?;
@@ -173,9 +174,14 @@ impl<'a> Inspected<'a> {
     fn ensure_shareable(&self, disk: &VmDisk) -> Result<()> {
         let top = disk.top.first().context("it is shared, and has no file that other VMs name")?;
         let extent = u64::from(EXTENT_BLOCKS) * BLOCK as u64;
-        ensure!(disk.size.is_multiple_of(extent), "it is shared, and no multiple of 256 KiB");
-        ensure!(
+        require!(
+            disk.size.is_multiple_of(extent),
+            Invalid,
+            "it is shared, and no multiple of 256 KiB"
+        );
+        require!(
             self.is_frozen || self.inventory.is_attached_twice(top),
+            Invalid,
             "it is shared, but no other VM of the sources has it, and one may still write it. Give \
              the directories of all its VMs, or shut those down and add --source-is-frozen (in a \
              batch, --source-is-frozen=VM)"
@@ -184,7 +190,7 @@ impl<'a> Inspected<'a> {
             if let Some(sign) = other
                 .sign_of_life(self.sources(), self.frozen.iter().any(|vm| is_same(vm, other)))?
             {
-                bail!("it is shared with {:?}, which runs, as {sign} shows", other.vm.name);
+                refuse!(Busy, "it is shared with {:?}, which runs, as {sign} shows", other.vm.name);
             }
         }
         Ok(())
@@ -272,16 +278,16 @@ impl<'a> Inspected<'a> {
         const CHANGED: &str = "the VM was started or changed during the import";
         let sources = self.sources();
         let now = Found::read(sources, &self.found.at);
-        ensure!(now.iter().any(|found| found.vm == self.original), CHANGED);
+        require!(now.iter().any(|found| found.vm == self.original), Failed, "{CHANGED}");
         for (disk, before) in self.found.vm.disks.iter().zip(&self.disks) {
             let opened = self.found.open(sources, disk, false).context(CHANGED)?;
             let is_equal = whole_identity(&opened) == whole_identity(&before.opened);
-            ensure!(is_equal && opened.later == before.opened.later, CHANGED);
+            require!(is_equal && opened.later == before.opened.later, Failed, "{CHANGED}");
             if before.is_shared {
                 self.ensure_shareable(&opened).context(CHANGED)?;
             }
         }
-        ensure!(self.found.sign_of_life(sources, self.is_frozen)?.is_none(), CHANGED);
+        require!(self.found.sign_of_life(sources, self.is_frozen)?.is_none(), Failed, "{CHANGED}");
         Ok(())
     }
 }

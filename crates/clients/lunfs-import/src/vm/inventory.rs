@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Result, bail};
-use lunfs_api::ErrorKind;
-use lunfs_client::failure::refused;
+use anyhow::Result;
+use lunfs_client::failure::refuse;
 use lunfs_image::sources::Location;
 use lunfs_image::survey::{Found, Survey};
 use lunfs_sys::text::encode;
@@ -79,7 +78,7 @@ impl<'a> Inventory<'a> {
     pub fn matching(&self, wanted: Option<&str>) -> Result<Vec<&Found>> {
         if self.vms.is_empty() {
             let why = "the source has no VMX or OVF; --files lists what it has";
-            bail!(refused(ErrorKind::NotFound, why.into()));
+            refuse!(NotFound, "{why}");
         }
         let Some(wanted) = wanted else { return Ok(self.vms.iter().collect()) };
         let real = Path::new(wanted).canonicalize().map_or(wanted.into(), encode);
@@ -96,7 +95,7 @@ impl<'a> Inventory<'a> {
         }
         let why =
             format!("the source has no VM {wanted:?}; without --vm and --to, its VMs are listed");
-        bail!(refused(ErrorKind::NotFound, why))
+        refuse!(NotFound, "{why}")
     }
 
     /// The only VM that `wanted` may mean.
@@ -108,7 +107,10 @@ impl<'a> Inventory<'a> {
                 let some = Vec::from_iter(several.iter().take(5).map(shown)).join(", ");
                 let all = if wanted.is_none() { ", or add --all" } else { "" };
                 let count = several.len();
-                bail!("{count} VMs match, such as {some}: give one name or file to --vm{all}")
+                refuse!(
+                    Invalid,
+                    "{count} VMs match, such as {some}: give one name or file to --vm{all}"
+                )
             }
         }
     }

@@ -5,9 +5,10 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::disk::unique;
+use lunfs_client::failure::require;
 use lunfs_mover::plan::digest;
 use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
@@ -180,7 +181,7 @@ impl Layout {
             new.name = proxmox::name_of(id);
             new.new_drives = translate::proxmox::new_drives(vm, storage);
         } else {
-            ensure!(to.to_str().is_some(), "libvirt needs a path in UTF-8");
+            require!(to.to_str().is_some(), Invalid, "libvirt needs a path in UTF-8");
             let own = |end: &str| to.join(format!("{stem}/{stem}{end}"));
             disks = Vec::from_iter((0..).zip(&shared).map(
                 |(index, shared): (usize, _)| match shared {

@@ -28,11 +28,11 @@ mod trial;
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_client::background;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{refusal, refuse, refused, require};
 use lunfs_mover::room::Room;
 use lunfs_terminal::progress::Progress;
 use lunfs_vm::translate::Devices;
@@ -83,7 +83,7 @@ impl<'a> VmImport<'a> {
     /// Chooses the files of a VM without obstacles. Touches none.
     pub fn of(vm: Inspected<'a>, order: &'a Order<'a>, ids: Ids) -> Result<VmImport<'a>> {
         let (name, obstacles) = (&vm.found.vm.name, vm.obstacles.join("; "));
-        ensure!(obstacles.is_empty(), "nothing of {name:?} was imported: {obstacles}");
+        require!(obstacles.is_empty(), Failed, "nothing of {name:?} was imported: {obstacles}");
         let layout = Layout::of(&vm, order, ids.own).context("nothing was imported")?;
         let test = (order.mode == Mode::Test).then(|| Layout::of_test(&vm, order, ids.test));
         Ok(VmImport { test: test.transpose()?, vm, layout, order })
@@ -281,35 +281,46 @@ impl<'a> VmImport<'a> {
         if let Some(sign) = sign_of_life {
             let has_frozen_link = |disk: &inspect::Disk| disk.opened.chain.depth() > 0;
             let other = if is_instant { "omit --instant" } else { "take a snapshot of it" };
-            ensure!(
+            require!(
                 !is_instant && disks.iter().any(has_frozen_link),
+                Busy,
                 "the VM runs, as {sign} shows. Shut it down, or {other} to copy most of it now. If \
                  a crash or a copy has left that file, add --source-is-frozen{for_it}"
             );
         }
         let vm = &self.vm.found.vm;
-        ensure!(
+        require!(
             self.order.devices != Devices::Converted
                 || vm.disks.get(vm.boot_disk).is_none_or(|disk| disk.sectors.logical == 512),
+            Invalid,
             "virt-v2v cannot read a boot disk with sectors of 4 KiB, so omit --convert"
         );
         if let Some(shared) = vm.disks.iter().find(|disk| disk.is_shared && self.test.is_some()) {
-            bail!("a test cannot have the shared disk {0}, so add --omit {0}", shared.node);
+            refuse!(
+                Invalid,
+                "a test cannot have the shared disk {0}, so add --omit {0}",
+                shared.node
+            );
         }
         // Only a disk tells the next run which ID a VM has.
         let needs_disk = self.order.is_batch && self.order.storage.is_some();
         let has_own = disks.first().is_some_and(|disk| !disk.is_shared);
-        ensure!(!needs_disk || has_own, "its first disk is missing or shared, so import it alone");
+        require!(
+            !needs_disk || has_own,
+            Invalid,
+            "its first disk is missing or shared, so import it alone"
+        );
         let has_lun = inventory.origins.given.iter().any(|source| source.device.is_some());
-        ensure!(
+        require!(
             !is_instant || !has_lun || *is_frozen,
+            Invalid,
             "ESXi could change or delete the VM on this LUN before all data has arrived. Unmap the \
              LUN from ESXi or use a snapshot of it, and add --source-is-frozen{for_it}"
         );
         if let Some(file) = disks.iter().find_map(|disk| disk.opened.packed.as_ref())
             && is_instant
         {
-            bail!("{} is compressed with gzip, so omit --instant", file.shown());
+            refuse!(Invalid, "{} is compressed with gzip, so omit --instant", file.shown());
         }
         Ok(())
     }
@@ -327,7 +338,7 @@ impl<'a> VmImport<'a> {
             background::ensure_not_cancelled()
         });
         let advice = "Copy it again, or add --no-verify if you have changed it";
-        let unlisted = unlisted.map_err(|why| anyhow::anyhow!("{why:#}. {advice}"))?.join(", ");
+        let unlisted = unlisted.map_err(|why| refusal!(Failed, "{why:#}. {advice}"))?.join(", ");
         Ok((!unlisted.is_empty()).then(|| format!("no manifest has a checksum of {unlisted}")))
     }
 }

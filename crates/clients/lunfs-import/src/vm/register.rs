@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
-use lunfs_client::failure::refused;
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refusal, refuse, require};
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
 use lunfs_vm::libvirt::{Domain, Xml};
@@ -19,13 +18,13 @@ use super::{ids, places};
 pub fn ensure_storage(order: &Order<'_>) -> Result<()> {
     let Some(id) = order.storage else { return Ok(()) };
     let Some(storages) = proxmox::storages()? else {
-        ensure!(!order.registers, "--register with --vmid needs a node of Proxmox VE");
+        require!(!order.registers, Invalid, "--register with --vmid needs a node of Proxmox VE");
         return Ok(());
     };
     let storage = storages.iter().find(|storage| storage.id == id);
     let storage =
-        storage.with_context(|| format!("{id} is no storage of the type lunfs or dir"))?;
-    ensure!(storage.has_images, "the storage {id} lacks the content `images`");
+        storage.ok_or_else(|| refusal!(Invalid, "{id} is no storage of the type lunfs or dir"))?;
+    require!(storage.has_images, Invalid, "the storage {id} lacks the content `images`");
     let file_in = |dir: &Path| anyhow::Ok(encode(resolve::without_links(dir)?.join("any")));
     let images = storage.images();
     let is_same = series::is_same(&file_in(&images)?, &file_in(&order.to.join("images"))?);
@@ -34,7 +33,7 @@ pub fn ensure_storage(order: &Order<'_>) -> Result<()> {
         false => "an import needs them in `images`".into(),
     };
     let why = format!("the storage {id} has its images in {}: {cure}", encode(&images));
-    ensure!(is_same, refused(ErrorKind::Invalid, why));
+    require!(is_same, Invalid, "{why}");
     Ok(())
 }
 
@@ -47,7 +46,7 @@ impl Layout {
             Claim::Reserved { task, .. } if task == self.new.task => Ok(true),
             _ => {
                 let why = format!("Proxmox VE has a guest {id} already: give another --vmid");
-                bail!(refused(ErrorKind::Exists, why))
+                refuse!(Exists, "{why}")
             }
         }
     }
@@ -71,7 +70,7 @@ impl Layout {
         let is_taken = !uuid.is_empty() && Domain::named(name).uuid == uuid;
         let why =
             format!("libvirt has another VM with the name and the UUID of {name}: give --name");
-        ensure!(!is_taken, refused(ErrorKind::Exists, why));
+        require!(!is_taken, Exists, "{why}");
         Ok(())
     }
 

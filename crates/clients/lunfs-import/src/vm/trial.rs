@@ -2,10 +2,9 @@
 //!
 //! Invariant: a disk of a test is never replaced, since its guest may have written it.
 
-use anyhow::{Result, ensure};
-use lunfs_api::ErrorKind;
+use anyhow::Result;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::require;
 use lunfs_format::xattr::{IMPORTED_VM_XATTR, IMPORTED_XATTR};
 use lunfs_mover::plan::digest;
 
@@ -31,7 +30,7 @@ pub(super) fn check(import: &VmImport<'_>, layout: &Layout) -> Result<bool> {
             disk.exists()? && disk.xattr(IMPORTED_VM_XATTR)? == Some(layout.key.clone().into());
         let cure = if is_test { "remove that test with its disks" } else { "give another --name" };
         let why = format!("{} is no test of the VM as it is now: {cure}", disk.shown());
-        ensure!(is_own, refused(ErrorKind::Exists, why));
+        require!(is_own, Exists, "{why}");
     }
     Ok(has_all)
 }

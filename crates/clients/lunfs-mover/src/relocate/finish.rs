@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::Request;
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::is_refused_by;
+use lunfs_client::failure::{is_refused_by, refuse, require};
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
 use lunfs_sys::run::export_names::create_directories;
@@ -75,7 +75,8 @@ impl<'a> Finish<'a> {
         }
         let Some(history) = to.find_history()?.filter(|history| history.id == peer.id) else {
             let (from, path, here) = (source.shown(), &peer.path, to.shown());
-            bail!(
+            refuse!(
+                Invalid,
                 "{from} has moved to {path}, and {here} is not that disk. If it is lost, `lunfs \
                  disk promote --force {from}` goes back to the state at the move"
             );
@@ -106,8 +107,9 @@ impl<'a> Finish<'a> {
                 continue;
             }
             self.warnings.push(format!("the guest at {path} has lost its disk: restart that VM"));
-            ensure!(
+            require!(
                 !self.is_incoming,
+                Failed,
                 "neither daemon has continued {path}; their logs say why. `lunfs restart` tries \
                  again; otherwise stop its VM, and run `lunfs unexport --force {path}`"
             );
@@ -176,7 +178,7 @@ impl<'a> Finish<'a> {
         let MoveRequest { source, to, .. } = *self.order;
         let is_published = new.role.as_ref().is_none_or(|role| role.kind == RoleKind::Replica);
         let has_moved = is_published && has_role(&source.history()?, &RoleKind::Moved, &new.id);
-        ensure!(has_moved, "{} is not the old disk of {}", source.shown(), to.shown());
+        require!(has_moved, Invalid, "{} is not the old disk of {}", source.shown(), to.shown());
         Ok(())
     }
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{self, History, Role, Version};
 use lunfs_api::{ErrorKind, Request};
-use lunfs_client::failure::{is_reply, is_too_old};
+use lunfs_client::failure::{is_reply, is_too_old, require};
 use lunfs_rules::relocation::{MoveStep, Outcome};
 
 use super::{MoveRequest, OF_MOVE, boot, prepare_commit};
@@ -85,8 +85,9 @@ impl<'a, 'b> Rounds<'a, 'b> {
     }
 
     fn copy_round(&mut self) -> Result<Outcome> {
-        ensure!(
+        require!(
             self.round < ROUNDS_MAX,
+            Busy,
             "its guest writes faster than the disk is copied, so the last round would take {:.1} \
              s: raise --rate or --max-pause, or wait for a quieter time",
             self.took.as_secs_f64()

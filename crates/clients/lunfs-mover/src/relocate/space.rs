@@ -8,11 +8,11 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_api::request;
 use lunfs_api::transfer::Version;
-use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_refused_by, refused};
+use lunfs_client::failure::{is_refused_by, require};
 use lunfs_format::{BLOCK, EXTENT_BLOCKS};
 use lunfs_rules::disk_state::Condition;
 
@@ -170,7 +170,7 @@ impl<'a> SourceWatch<'a> {
     /// Fails if a move would have to give up at once.
     pub fn ensure_spare(mut self) -> Result<()> {
         let why = self.shortage(0)?;
-        ensure!(why.is_none(), refused(ErrorKind::NoSpace, why.unwrap_or_default()));
+        require!(why.is_none(), NoSpace, "{}", why.unwrap_or_default());
         Ok(())
     }
 

@@ -27,12 +27,12 @@ mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::scrub::{Finding, Summary};
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::is_no_disk;
+use lunfs_client::failure::{is_no_disk, require};
 use lunfs_format::xattr::SCRUB_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -72,7 +72,11 @@ impl Scrub {
     pub fn open(mount: &Mount) -> Result<Scrub> {
         let is_known = call(mount, request::Watch { since: None })?.scrub.is_some();
         let point = encode(&mount.point);
-        ensure!(is_known, "the daemon of {point} is too old: run `lunfs restart {point}`");
+        require!(
+            is_known,
+            UnknownRequest,
+            "the daemon of {point} is too old: run `lunfs restart {point}`"
+        );
         Scrub::of(Store::lock(mount)?)
     }
 

@@ -5,9 +5,10 @@
 
 use std::ops::Range;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use lunfs_api::transfer::Version;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_format::Altered;
 
 use super::store::{Snapshot, Store, are_lost};
@@ -66,7 +67,11 @@ pub fn apply(
         let (Piece { at, len, .. }, data) = (patch.piece, patch.checked()?);
         let fits = |size: u64| size.saturating_sub(at).min(EXTENT) == data.len() as u64;
         let is_extent = at.is_multiple_of(EXTENT) && fits(version.size);
-        ensure!(is_extent, "the stream is invalid: {len} bytes at offset {at} are no extent");
+        require!(
+            is_extent,
+            Invalid,
+            "the stream is invalid: {len} bytes at offset {at} are no extent"
+        );
         job.pace.admit(len)?;
         let (extent, sum) = (at / EXTENT, sum_of(data));
         let is_lost = lost.iter().any(|range| range.start < at + len && at < range.end);

@@ -10,12 +10,12 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::scrub::{Ancestry, DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{self, Disk, unique};
-use lunfs_client::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused};
+use lunfs_client::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, require};
 use lunfs_format::xattr::CHECKSUMS_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -208,7 +208,11 @@ impl Store {
 
     fn make(mount: Mount) -> Result<Store> {
         let (mut path, shown) = (mount.point.clone(), encode(&mount.point));
-        ensure!(mount.root.parent().is_none(), "{shown} shows only a part of its volume");
+        require!(
+            mount.root.parent().is_none(),
+            Unsupported,
+            "{shown} shows only a part of its volume"
+        );
         for (name, mode) in DIRECTORY.into_iter().zip([0o755, 0o700]) {
             let parent = PathHandle::find(&path)?;
             path.push(name);

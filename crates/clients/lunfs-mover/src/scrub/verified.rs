@@ -10,10 +10,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Result, bail};
-use lunfs_api::ErrorKind;
+use anyhow::Result;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::refuse;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::locked;
 
@@ -236,7 +235,7 @@ impl Verified {
         locked(&self.suspects).insert(extent);
         match self.reader.damage {
             Damage::Accepted => Ok(()),
-            Damage::Refused => bail!(refused(ErrorKind::Corrupt, self.describe(extent))),
+            Damage::Refused => refuse!(Corrupt, "{}", self.describe(extent)),
         }
     }
 

@@ -4,11 +4,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::disk::volume_of;
-use lunfs_client::failure::{CouldNotRun, if_found};
+use lunfs_client::failure::{CouldNotRun, if_found, require};
 use lunfs_client::location::{self, below_root, file_name, look_up, path_on, shown};
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
@@ -77,8 +77,9 @@ pub fn trusted_file(path: &Path) -> Result<Resolved> {
 /// through which of its mounts a file was named.
 pub fn file_to_change(path: &Path) -> Result<Resolved> {
     let found = trusted_file(path)?;
-    ensure!(
+    require!(
         !found.mount.is_read_only(),
+        ReadOnly,
         "{} is mounted read-only; nothing was done",
         shown(&found.mount.point)
     );
@@ -115,13 +116,13 @@ fn renamed_working_directory() -> Option<PathBuf> {
 /// the directory is resolved as by `file_to_change`.
 pub fn name_on_mount(path: &Path) -> Result<Resolved> {
     let is_point = look_up(path, control::mount_at)?.is_some();
-    ensure!(!is_point, "{} is a mount point; nothing was done", shown(path));
+    require!(!is_point, Invalid, "{} is a mount point; nothing was done", shown(path));
     let name = file_name(path)?;
     let Resolved { mount, inside } = file_to_change(directory_of(path))?;
     let inside = Path::new("/").join(decode(&inside)).join(name);
     let here = mount.point.join(inside.strip_prefix(&mount.root)?);
     let is_covered = control::containing_mount(&here)?.is_none_or(|top| top.id != mount.id);
-    ensure!(!is_covered, "{} is a mount point; nothing was done", shown(path));
+    require!(!is_covered, Invalid, "{} is a mount point; nothing was done", shown(path));
     Ok(Resolved { mount, inside: below_root(&inside) })
 }
 

@@ -23,11 +23,13 @@ pub use self::volumes::{
     Directory, Mounts, Part, Target, mount, mounts, point, points, pool, target, watched_points,
     whole_mounts,
 };
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::Result;
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, call, volume_of};
-use lunfs_client::failure::{CouldNotRun, failure_of, is_absent, is_reply, refused};
+use lunfs_client::failure::{
+    CouldNotRun, failure_of, is_absent, is_reply, refusal, refuse, refused, require,
+};
 use lunfs_client::location::{self, look_up, shown};
 use lunfs_client::{control, fstab};
 use lunfs_pool::verdict::LEFT;
@@ -153,7 +155,7 @@ fn elsewhere(
                 shown(path),
                 shown(whole.unwrap_or(real))
             );
-            bail!(refused(failure_of(&error).kind, why))
+            Err(refused(failure_of(&error).kind, why))
         }
         Ok(Some(real)) => Ok(Some(real)),
         // The caller would wait as long again.
@@ -166,8 +168,9 @@ fn elsewhere(
 /// Fails if a path is that of an export which serves another file than its name leads to.
 fn ensure_exported_at(path: &Path, real: &Path) -> Result<()> {
     let is_export = || anyhow::Ok(file_exports()?.iter().any(|export| export.point == path));
-    ensure!(
+    require!(
         !path.starts_with(FILE_EXPORTS) || !is_export()? || is_exported_at(path, real)?,
+        Invalid,
         "{} is not the export of {}; nothing was done: see `lunfs export list`",
         shown(path),
         shown(real)
@@ -193,7 +196,7 @@ pub fn entry_to_delete(path: &Path) -> Result<PathBuf> {
             shown(path),
             shown(&real)
         );
-        bail!(refused(ErrorKind::NotFound, why));
+        refuse!(NotFound, "{why}");
     }
     Ok(real)
 }
@@ -326,7 +329,9 @@ pub fn place_on(path: &Path, mount: &Mount) -> Result<PathBuf> {
         return place(path, 0);
     };
     let member = pool.member(&volume_of(mount)?);
-    let member = member.context("its source is not in that pool; use `lunfs disk copy`")?;
+    let member = member.ok_or_else(|| {
+        refusal!(Invalid, "its source is not in that pool; use `lunfs disk copy`")
+    })?;
     pool.place(&name, 0, Some(&member.volume)).map_err(typed)
 }
 

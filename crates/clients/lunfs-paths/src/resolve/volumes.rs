@@ -2,10 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
-use lunfs_api::ErrorKind;
+use anyhow::Result;
 use lunfs_client::control;
-use lunfs_client::failure::refused;
+use lunfs_client::failure::{refusal, refuse};
 use lunfs_client::location::{mount_around, shown};
 use lunfs_pool::record::Entry;
 use lunfs_pool::{Located, Named, Pool, membership, watched};
@@ -159,14 +158,12 @@ pub fn points(path: &Path) -> Result<Vec<PathBuf>> {
 pub fn point(path: &Path) -> Result<PathBuf> {
     match volumes(path)? {
         Volumes::One(path) => Ok(path),
-        Volumes::Members(points) => bail!(refused(
-            ErrorKind::Invalid,
-            format!(
-                "{} stands for a pool, and this needs one volume; nothing was done: give {}",
-                shown(path),
-                Vec::from_iter(points.iter().map(shown)).join(" or ")
-            )
-        )),
+        Volumes::Members(points) => refuse!(
+            Invalid,
+            "{} stands for a pool, and this needs one volume; nothing was done: give {}",
+            shown(path),
+            Vec::from_iter(points.iter().map(shown)).join(" or ")
+        ),
     }
 }
 
@@ -184,7 +181,7 @@ pub fn mounts(path: Option<&Path>) -> Result<Mounts> {
 pub fn whole_mounts(path: Option<&Path>) -> Result<Mounts> {
     mounts_by(path, |path| {
         control::mount_at(path)?
-            .with_context(|| format!("{} is not a lunfs mount point", shown(path)))
+            .ok_or_else(|| refusal!(Invalid, "{} is not a lunfs mount point", shown(path)))
     })
 }
 
@@ -215,5 +212,5 @@ pub fn pool(argument: &str) -> Result<Pool> {
         return by_name;
     }
     let pool = lunfs_pool::of(&path).map_err(typed)?;
-    pool.with_context(|| format!("{argument} is in no pool"))
+    pool.ok_or_else(|| refusal!(Invalid, "{argument} is in no pool"))
 }

@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
-use lunfs_client::failure::failure_of;
+use lunfs_client::failure::{failure_of, require};
 use lunfs_paths::{finish, resolve};
 use lunfs_terminal::out::errln;
 
@@ -57,7 +57,7 @@ impl switch::Files for Volumes {
     }
 
     fn chain_of(&self, path: &str, content: Content) -> Result<Vec<Backing>> {
-        ensure!(finish::usable(Path::new(path))?.is_file(), "it does not exist yet");
+        require!(finish::usable(Path::new(path))?.is_file(), Failed, "it does not exist yet");
         if content == Content::Qcow2 { chain_of(path) } else { Ok(Vec::new()) }
     }
 
@@ -103,8 +103,9 @@ pub fn start(xml: &str) -> Result<()> {
 /// `libvirt-xml` would show another file's data.
 fn ensure_backing_file(image: &str, named: &str) -> Result<()> {
     let own = chain_of(image)?.into_iter().next().map(|backing| backing.path);
-    ensure!(
+    require!(
         own.as_deref().map(|own| is_same_file(own, named)).transpose()? == Some(true),
+        Invalid,
         "the domain gives {image} the backing file {named}, but the image names {}: remove its \
          <backingStore>, and run `lunfs libvirt-xml` again",
         own.as_deref().unwrap_or("none")

@@ -28,7 +28,8 @@ mod xml;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::location::whole_mount;
 use lunfs_client::records::Records;
 use lunfs_client::wait::poll;
@@ -81,8 +82,9 @@ pub fn wait_until_released(xml: &str) -> Result<()> {
         // On a volume that is full or read-only the lock cannot be created, and has no holder.
         let Ok(Some(records)) = Records::<Record>::find(&mount) else { continue };
         let is_free = || !matches!(records.try_lock(&name, true), Ok(None));
-        ensure!(
+        require!(
             poll(LOCK_TIMEOUT, || is_free().then_some(())).is_some(),
+            Busy,
             "a backup or a replication holds its guest still; repeat the migration"
         );
     }
@@ -156,7 +158,7 @@ impl Hypervisor for Libvirt {
         let Some(status) = status else { return Ok(()) };
         match Xml::parse(&status)?.job() {
             None | Some("backup") => Ok(()),
-            Some(job) => bail!("libvirt has the job `{job}` for it"),
+            Some(job) => refuse!(Busy, "libvirt has the job `{job}` for it"),
         }
     }
 
@@ -195,11 +197,15 @@ impl Hypervisor for Libvirt {
     /// libvirt cannot keep a name. But no file belongs to a domain because of its name.
     fn reserve(&self, new: &NewVm) -> Result<()> {
         let name = &new.name;
-        ensure!(self.claim_on(name)? == Claim::Free, "libvirt has a domain {name} already");
+        require!(
+            self.claim_on(name)? == Claim::Free,
+            Exists,
+            "libvirt has a domain {name} already"
+        );
         let Some(other) = Domain::with_uuid(&Xml::parse(&new.definition)?.uuid())? else {
             return Ok(());
         };
-        bail!("libvirt's domain {} has its UUID", other.name)
+        refuse!(Exists, "libvirt's domain {} has its UUID", other.name)
     }
 
     fn define(&self, new: &NewVm) -> Result<()> {

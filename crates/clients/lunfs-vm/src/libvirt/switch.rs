@@ -1,6 +1,7 @@
 //! Finds and switches the files in the XML of a domain or a device, without I/O.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_sys::FILE_EXPORTS;
 use roxmltree::Node;
 
@@ -78,12 +79,16 @@ fn source_of(layer: &Layer<'_>) -> Option<Source> {
 fn switch(layer: &Layer<'_>, path: &str, files: &dyn Files) -> Result<Vec<Edit>> {
     let (node, source) = (layer.node, child(layer.node, "source"));
     let of_source = |name| source.and_then(|source| source.attribute(name));
-    ensure!(content_of(layer) != Content::Other, "it is neither raw nor qcow2");
-    ensure!(of_source("type") != Some("dir"), "only a source of type 'file' is exported");
+    require!(content_of(layer) != Content::Other, Unsupported, "it is neither raw nor qcow2");
+    require!(
+        of_source("type") != Some("dir"),
+        Unsupported,
+        "only a source of type 'file' is exported"
+    );
     // The hook would refuse a missing one.
-    ensure!(of_source("startupPolicy").is_none(), "it has a startup policy");
+    require!(of_source("startupPolicy").is_none(), Unsupported, "it has a startup policy");
     // Its overlay would be created beside the export.
-    ensure!(child(node, "transient").is_none(), "it is transient");
+    require!(child(node, "transient").is_none(), Unsupported, "it is transient");
     let chain = files.chain_of(path, content_of(layer))?;
     let mut edits = layer.set_path(&format!("{FILE_EXPORTS}{path}"));
     edits.extend(set_snapshot_mode(node).filter(|_| node.has_tag_name("disk")));

@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 use std::fs::{self, TryLockError};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::read;
 use lunfs_client::process::Process;
 use lunfs_client::wait::poll;
@@ -160,13 +161,13 @@ pub fn files(config: &str) -> Result<Vec<File>> {
 
 /// The configuration of a VM of this node, whatever lock it has.
 pub fn read_config(vmid: u32) -> Result<String> {
-    ensure!(is_node(), "this machine is no node of Proxmox VE");
+    require!(is_node(), Unsupported, "this machine is no node of Proxmox VE");
     if let Some(text) = read(config_path(vmid))? {
         return Ok(text);
     }
     match guests()?.remove(&vmid) {
-        Some(node) => bail!("the guest {vmid} is on the node {node}, or is a container"),
-        None => bail!("Proxmox VE has no VM {vmid}"),
+        Some(node) => refuse!(Invalid, "the guest {vmid} is on the node {node}, or is a container"),
+        None => refuse!(NotFound, "Proxmox VE has no VM {vmid}"),
     }
 }
 
@@ -199,7 +200,7 @@ impl Hypervisor for Proxmox {
         let definition = read_config(vmid)?;
         let config = Config(&definition);
         if let Some(lock) = config.value("lock").filter(|lock| UNSETTLED.contains(lock)) {
-            bail!("it has the lock `{lock}`, so its disks may be incomplete");
+            refuse!(Busy, "it has the lock `{lock}`, so its disks may be incomplete");
         }
         Ok(Vm {
             name: name.into(),
@@ -237,10 +238,12 @@ impl Hypervisor for Proxmox {
     fn ensure_undisturbed(&self, vm: &Vm, pause: Pause) -> Result<()> {
         match (Config(&vm.definition).value("lock"), pause) {
             (None, Pause::Suspend) => Ok(()),
-            (Some(lock), _) => bail!("the VM has the lock `{lock}`"),
+            (Some(lock), _) => refuse!(Busy, "the VM has the lock `{lock}`"),
             (None, Pause::Freeze) => match &*freeze_status(id_of(&vm.name))? {
                 "thawed" => Ok(()),
-                state => bail!("another program may thaw its file systems, which are {state}"),
+                state => {
+                    refuse!(Busy, "another program may thaw its file systems, which are {state}")
+                }
             },
         }
     }

@@ -9,9 +9,8 @@
 use std::fs;
 use std::io::Write as _;
 
-use anyhow::{Context, Result, bail, ensure};
-use lunfs_api::ErrorKind;
-use lunfs_client::failure::refused;
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::read;
 
 use super::config::Config;
@@ -48,7 +47,7 @@ pub(super) fn reserve(vmid: u32, new: &NewVm) -> Result<()> {
     match claim_on(vmid)? {
         Claim::Free => {}
         Claim::Reserved { task, .. } if task == new.task => return Ok(()),
-        _ => bail!(refused(ErrorKind::Exists, format!("Proxmox VE has a guest {vmid} already"))),
+        _ => refuse!(Exists, "Proxmox VE has a guest {vmid} already"),
     }
     let path = config_path(vmid);
     let text = locked(new, &new.definition);
@@ -61,7 +60,11 @@ pub(super) fn define(vmid: u32, new: &NewVm) -> Result<()> {
     let path = config_path(vmid);
     let reserved = || {
         let text = read(&path)?.context("its configuration was removed")?;
-        ensure!(Config(&text).reserved_for() == Some(&new.task), "its configuration was replaced");
+        require!(
+            Config(&text).reserved_for() == Some(&new.task),
+            Failed,
+            "its configuration was replaced"
+        );
         Ok(text)
     };
     let mut definition = new.definition.clone();

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_vmware::value::{shown, unescaped};
 
 use super::hardware::is_word;
@@ -91,8 +92,9 @@ impl MapParser<'_> {
             network = network.trim().into();
             let is_number = text[at + 1..].trim().bytes().all(|byte| byte.is_ascii_digit());
             let is_odd = is_number || network.contains(['=', '#', '"', '\'']);
-            ensure!(
+            require!(
                 !is_odd || self.known.contains(&*network),
+                Invalid,
                 "write NETWORK=BRIDGE,tag=VLAN. If {network:?} is a network, put it in quotes"
             );
         }
@@ -110,11 +112,11 @@ impl MapParser<'_> {
             let new = self.line(line).with_context(|| format!("line {number}, {}", shown(line)))?;
             let differs = |old: &Mapping| old.network == new.network && *old != new;
             if let Some((first, _)) = all.iter().find(|(_, old)| differs(old)) {
-                bail!("the lines {first} and {number} give the same cards two places");
+                refuse!(Invalid, "the lines {first} and {number} give the same cards two places");
             }
             all.push((number, new));
         }
-        ensure!(!all.is_empty(), "it names no bridge");
+        require!(!all.is_empty(), Invalid, "it names no bridge");
         Ok(all.into_iter().map(|(_, mapping)| mapping).collect())
     }
 
@@ -143,7 +145,12 @@ impl Connection {
 
     pub(crate) fn check(&self) -> Result<()> {
         if let Connection::Bridge { name, .. } = self {
-            ensure!(name.len() < 16 && is_word(name), "invalid bridge name {}", shown(name));
+            require!(
+                name.len() < 16 && is_word(name),
+                Invalid,
+                "invalid bridge name {}",
+                shown(name)
+            );
         }
         Ok(())
     }

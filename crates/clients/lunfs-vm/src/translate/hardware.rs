@@ -3,7 +3,8 @@
 //! All disks take the bus of the boot disk, in order: the guest loads that driver first. Only
 //! disks for which this bus has no room take another.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_vmware::guest::{Drivers, Guest};
 use lunfs_vmware::value::{self, shown};
 use lunfs_vmware::{Controller, Disk, Firmware, Nic, Vm};
@@ -129,8 +130,9 @@ impl Platform {
         };
         let disks = self.disk_ports(vm, bus)?;
         for (disk, port) in vm.disks.iter().zip(&disks) {
-            ensure!(
+            require!(
                 disk.sectors.logical == 512 || !matches!(port.bus, Bus::Ide | Bus::Sata),
+                Invalid,
                 "{} has sectors of {} bytes, which SATA and IDE lack: add --devices virtio or \
                  --devices vmware",
                 disk.node,
@@ -209,8 +211,9 @@ impl Platform {
         let others =
             others.into_iter().filter(|bus| *bus != first).flat_map(|bus| self.ports_of(bus));
         let mut ports: Vec<_> = self.ports_of(first).chain(others).take(vm.disks.len()).collect();
-        ensure!(
+        require!(
             ports.len() == vm.disks.len(),
+            Invalid,
             "the new VM has room for {} disks; remove the others from the VM",
             ports.len()
         );
@@ -238,20 +241,24 @@ fn nic_model(nic: &Nic, devices: Devices, drivers: Drivers, is_q35: bool) -> &'s
 /// Checks all values that the writers do not escape.
 fn check(vm: &Vm, placement: &Placement) -> Result<()> {
     vm.check()?;
-    ensure!(placement.disks.len() == vm.disks.len(), "each disk needs one destination");
-    ensure!(placement.connections.len() == vm.nics.len(), "each network card needs one network");
+    require!(placement.disks.len() == vm.disks.len(), Invalid, "each disk needs one destination");
+    require!(
+        placement.connections.len() == vm.nics.len(),
+        Invalid,
+        "each network card needs one network"
+    );
     placement.connections.iter().try_for_each(Connection::check)?;
     for uuid in vm.disks.iter().flat_map(|disk| &disk.uuid) {
-        ensure!(is_word(uuid), "invalid serial {}", shown(uuid));
+        require!(is_word(uuid), Invalid, "invalid serial {}", shown(uuid));
     }
     for mac in vm.nics.iter().filter_map(|nic| nic.mac.as_ref()) {
         let is_valid = value::mac(mac).is_some_and(|normal| normal.eq_ignore_ascii_case(mac));
-        ensure!(is_valid, "invalid MAC address {}", shown(mac));
+        require!(is_valid, Invalid, "invalid MAC address {}", shown(mac));
     }
     for id in vm.guest_uuid.iter().chain(&vm.generation_id) {
         let is_valid =
             value::hex_bytes(id).is_some_and(|bytes| value::uuid(bytes).eq_ignore_ascii_case(id));
-        ensure!(is_valid, "invalid UUID {}", shown(id));
+        require!(is_valid, Invalid, "invalid UUID {}", shown(id));
     }
     Ok(())
 }

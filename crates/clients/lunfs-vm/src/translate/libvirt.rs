@@ -1,6 +1,7 @@
 //! Writes a VM as a domain of libvirt's QEMU driver.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_vmware::value::{plain, shown};
 use lunfs_vmware::{DISKS_MAX, Firmware, Nic, Sectors, Vm};
 
@@ -38,10 +39,11 @@ pub fn domain(vm: &Vm, placement: &Placement) -> Result<Written> {
     let is_line =
         |text: &str| !text.is_empty() && !text.contains(['\n', '\t']) && plain(text) == text;
     let name = &placement.name;
-    ensure!(is_line(name) && !name.contains('/'), "invalid domain name {}", shown(name));
+    require!(is_line(name) && !name.contains('/'), Invalid, "invalid domain name {}", shown(name));
     for path in placement.disks.iter().chain(&placement.variables).chain(&placement.tpm) {
-        ensure!(
+        require!(
             is_line(path) && path.starts_with('/'),
+            Invalid,
             "libvirt cannot use the path {}",
             shown(path)
         );

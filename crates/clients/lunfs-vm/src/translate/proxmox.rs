@@ -1,8 +1,9 @@
 //! Writes a VM as a configuration of Proxmox VE 8 or 9.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use lunfs_client::failure::require;
 use lunfs_vmware::value::{first_of, plain, shown};
 use lunfs_vmware::{Firmware, Sectors, Vm};
 
@@ -31,7 +32,7 @@ const MEMORY_MIN: u64 = 16;
 pub fn config(vm: &Vm, placement: &Placement) -> Result<Written> {
     let hardware = PLATFORM.choose(vm, placement)?;
     for volume in &placement.disks {
-        ensure!(is_volume(volume), "invalid volume ID {}", shown(volume));
+        require!(is_volume(volume), Invalid, "invalid volume ID {}", shown(volume));
     }
     let mut out = Written { text: String::new(), lost: hardware.lost.clone() };
     notes(&mut out, &vm.notes);

@@ -8,8 +8,9 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use lunfs_check::{Patch, Plan, UndoStore};
+use lunfs_client::failure::require;
 use lunfs_core::{Error, Kind};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::errln;
@@ -61,7 +62,7 @@ impl UndoStore for Store<'_> {
         }
         let path = self.path(id);
         let found = read(&path).and_then(|(patch, changes)| {
-            ensure!(patch.id() == id, "{} is that of another repair", path.display());
+            require!(patch.id() == id, Invalid, "{} is that of another repair", path.display());
             Ok((patch, changes))
         });
         let (patch, changes) = found.map_err(|why| {
@@ -99,11 +100,11 @@ pub fn read(path: &Path) -> Result<(Patch, Changes)> {
     let shown = path.display();
     let mut file = File::open(path).with_context(|| format!("cannot read {shown}"))?;
     let owner = file.metadata()?.uid();
-    ensure!([0, geteuid().as_raw()].contains(&owner), "{shown} belongs to another user");
+    require!([0, geteuid().as_raw()].contains(&owner), Denied, "{shown} belongs to another user");
     let mut bytes = Vec::new();
     // It may be a whole device that was named by mistake.
     (&file).take(Patch::MAGIC.len() as u64).read_to_end(&mut bytes)?;
-    ensure!(bytes == Patch::MAGIC, "{shown} is no undo file");
+    require!(bytes == Patch::MAGIC, Invalid, "{shown} is no undo file");
     file.read_to_end(&mut bytes)?;
     let (patch, note) = Patch::decode(&bytes).with_context(|| format!("{shown} is damaged"))?;
     Ok((patch, serde_json::from_slice(note)?))

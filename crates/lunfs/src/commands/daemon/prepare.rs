@@ -8,7 +8,8 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use lunfs_client::failure::refuse;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, ensure_may_write, read_mountable_superblock, read_superblock};
 use lunfs_format::{Locking, Superblock};
@@ -67,7 +68,8 @@ pub(super) async fn prepare(options: &Options, identity: &Identity) -> Result<Pr
 /// Refuses an array that cannot change the volume's locks, and warns of weak settings.
 fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) -> Result<()> {
     if superblock.locking() == Locking::CompareAndWrite && !array.has_compare_and_write() {
-        bail!(
+        refuse!(
+            Unsupported,
             "the volume locks by compare-and-write, which this LUN lacks; nothing was changed. \
              Enable it on the array, or run `lunfs tune --locking intents`"
         );

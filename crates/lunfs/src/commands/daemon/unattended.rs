@@ -1,7 +1,7 @@
 //! The checks of a daemon that follows another one without an administrator. An error that is a
 //! [`Refusal`] ends the attempts of its parent.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use lunfs_core::env::Env;
 use lunfs_core::{Kind, MountOptions, Volume, fence_order};
 use lunfs_host::daemon::history::History;
@@ -25,7 +25,11 @@ pub(super) async fn before_join(options: &Options, env: &Env, host: &MountOption
     match fence_order::exists_before_join(env.clone(), host.clone()).await {
         // The join may replay a torn block, and the second read decides.
         Err(error) if error.kind == Kind::Corrupt => {}
-        exists => ensure!(!exists.context(UNKNOWN)?, Refusal::Ordered),
+        exists => {
+            if exists.context(UNKNOWN)? {
+                return Err(Refusal::Ordered.into());
+            }
+        }
     }
     Ok(())
 }
@@ -33,7 +37,11 @@ pub(super) async fn before_join(options: &Options, env: &Env, host: &MountOption
 /// Repeats the checks under a slot, which any later `lunfs fence` or offline command sees.
 pub(super) async fn after_join(options: &Options, volume: &Volume) -> Result<()> {
     let found = fingerprint(volume.superblock());
-    ensure!(options.rejoin.as_ref().is_none_or(|before| *before == found), Refusal::Replaced);
-    ensure!(!fence_order::exists(volume).await.context(UNKNOWN)?, Refusal::Ordered);
+    if options.rejoin.as_ref().is_some_and(|before| *before != found) {
+        return Err(Refusal::Replaced.into());
+    }
+    if fence_order::exists(volume).await.context(UNKNOWN)? {
+        return Err(Refusal::Ordered.into());
+    }
     Ok(())
 }

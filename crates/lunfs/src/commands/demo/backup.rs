@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_terminal::out::outln;
 
 use super::migration::DISK;
@@ -19,7 +20,7 @@ pub fn back_up_and_restore(sandbox: &Sandbox, host: &Host) -> Result<()> {
     sandbox.run_echoed(&["backup", "create"], &[&disk])?;
     sandbox.run_echoed(&["disk", "delete"], &[&disk])?;
     sandbox.run_echoed(&["backup", "restore"], &[&disk])?;
-    ensure!(fs::read(&disk)? == before, "the restored disk differs");
+    require!(fs::read(&disk)? == before, Failed, "the restored disk differs");
     outln!("   all {} MiB of the restored disk are the same", before.len() >> 20);
     Ok(())
 }

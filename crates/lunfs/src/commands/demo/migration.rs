@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_sys::ofd;
 use lunfs_terminal::out::outln;
 
@@ -25,14 +26,14 @@ pub fn move_client(sandbox: &Sandbox, from: &Host, to: &Host) -> Result<()> {
     sandbox.run_echoed(&["disk", "create", "--size", "64M"], &[&paths[0]])?;
     let open = |path| File::options().read(true).write(true).open(path);
     let (source, destination) = (open(&paths[0])?, open(&paths[1])?);
-    ensure!(ofd::try_share(&source, WRITE_BYTE, 1)?, "alpha cannot take the disk");
+    require!(ofd::try_share(&source, WRITE_BYTE, 1)?, Failed, "alpha cannot take the disk");
     write(&source, 0..BLOCKS)?;
-    ensure!(write(&destination, 0..1).is_err(), "beta can write a disk that alpha has");
+    require!(write(&destination, 0..1).is_err(), Failed, "beta can write a disk that alpha has");
 
     let stopped = Instant::now();
     source.sync_data()?;
     ofd::unlock(&source, WRITE_BYTE)?;
-    ensure!(ofd::try_share(&destination, WRITE_BYTE, 1)?, "beta cannot take the disk");
+    require!(ofd::try_share(&destination, WRITE_BYTE, 1)?, Failed, "beta cannot take the disk");
     let pause = stopped.elapsed().as_millis();
     write(&destination, BLOCKS..2 * BLOCKS)?;
     destination.sync_data()?;
@@ -40,7 +41,11 @@ pub fn move_client(sandbox: &Sandbox, from: &Host, to: &Host) -> Result<()> {
     let mut block = vec![0; BLOCK as usize];
     for number in 0..2 * BLOCKS {
         destination.read_exact_at(&mut block, number * BLOCK)?;
-        ensure!(block == sandbox::content(number, BLOCK), "block {number} differs on beta");
+        require!(
+            block == sandbox::content(number, BLOCK),
+            Failed,
+            "block {number} differs on beta"
+        );
     }
     outln!("   it wrote {BLOCKS} blocks on each host, and paused for {pause} ms; all are intact");
     sandbox.run_echoed(&["disk", "list"], &[&to.dir])

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
 use lunfs_sys::{Signals, locked};
 use lunfs_terminal::out::{self, outln};
@@ -108,7 +109,7 @@ impl Sandbox {
             outln!("   {line}");
         }
         if !output.status.success() {
-            bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
+            refuse!(Failed, "{}", String::from_utf8_lossy(&output.stderr).trim());
         }
         Ok(())
     }
@@ -136,7 +137,7 @@ impl Sandbox {
         BufReader::new(leader.stdout.take().context("stdout is piped")?).read_line(&mut line)?;
         if !line.starts_with("mounted") {
             let message = fs::read_to_string(self.path(&format!("{name}.stderr")))?;
-            bail!("{name} did not mount: {}", message.trim());
+            refuse!(Failed, "{name} did not mount: {}", message.trim());
         }
         outln!("   {}", line.trim());
         Ok(Host { dir, log, leader })
@@ -202,7 +203,7 @@ pub fn sha256sum(dir: &Path, sums: &Path) -> Result<()> {
         .status()
         .context("cannot start sha256sum")?;
     if !status.success() {
-        bail!("sha256sum in {}: {status}", dir.display());
+        refuse!(Failed, "sha256sum in {}: {status}", dir.display());
     }
     Ok(())
 }

@@ -4,14 +4,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::{Args, ValueEnum as _};
 use lunfs_api::reply::{Disk, JobKind};
 use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
-use lunfs_client::failure::CouldNotRun;
+use lunfs_client::failure::{CouldNotRun, refuse};
 use lunfs_client::{disk, job, location};
 use lunfs_image::detect::driver_of;
 use lunfs_import::create::{NewDisk, snapshot_at};
@@ -117,7 +117,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
     let mut reply = match (&options.from, size) {
         (Some(from), _) if options.instant => {
             if snapshot_at(from).is_some() {
-                bail!("`lunfs disk copy --instant` copies a snapshot; nothing was done");
+                refuse!(Invalid, "`lunfs disk copy --instant` copies a snapshot; nothing was done");
             }
             new.import_instantly(
                 &resolve::image(from)?,
@@ -152,7 +152,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
                 None => return Ok(ExitCode::SUCCESS),
             }
         }
-        (None, None) => bail!("a new disk needs --size"),
+        (None, None) => refuse!(Invalid, "a new disk needs --size"),
     };
     if options.json {
         reply.path = location::absolute(&options.path);
@@ -198,7 +198,7 @@ impl Create {
     fn provisioning(&self) -> Result<Provisioning> {
         match (self.provision, self.format) {
             (Some(new), Some(Format::Provisioned(old))) if new != old => {
-                bail!(CouldNotRun("--provision and --format differ; nothing was done".into()))
+                Err(CouldNotRun("--provision and --format differ; nothing was done".into()).into())
             }
             (Some(given), _) | (_, Some(Format::Provisioned(given))) => Ok(given),
             _ => Ok(Provisioning::Thin),

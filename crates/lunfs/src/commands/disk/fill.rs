@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::request;
 use lunfs_api::source::Description;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::require;
 use lunfs_image::detect::driver_of;
 use lunfs_import::image::ImportOptions;
 use lunfs_import::instant;
@@ -83,7 +84,7 @@ pub fn fill(options: &Fill) -> Result<ExitCode> {
     if let Some(moved) = instant::moved_vm(&disk, places, options.source_is_frozen)? {
         source = Some(Box::new(moved));
     } else if let [from, more @ ..] = &options.from[..] {
-        ensure!(more.is_empty(), "a disk has only one image; nothing was done");
+        require!(more.is_empty(), Invalid, "a disk has only one image; nothing was done");
         let from = &resolve::image(from)?;
         let format = options.from_format.as_deref().map(driver_of).transpose()?;
         let declared = ImportOptions {

@@ -4,8 +4,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_client::failure::{refusal, refuse, require};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -47,8 +48,9 @@ impl Resolved {
         let Ok(found) = std::fs::symlink_metadata(socket) else { return Ok(()) };
         let pairs =
             [(self.uid, found.uid()), (self.gid, found.gid()), (self.mode, found.mode() & 0o777)];
-        ensure!(
+        require!(
             pairs.iter().all(|(wanted, found)| wanted.is_none_or(|wanted| wanted == *found)),
+            UnknownRequest,
             "it is exported at {}, but the daemon is too old for --owner, --group and --mode: use \
              chown and chmod",
             socket.display()
@@ -68,12 +70,12 @@ fn id(database: &str, what: &str, name: &str) -> Result<u32> {
     let found = found.with_context(|| format!("cannot run getent; give the {what} as a number"))?;
     let line = String::from_utf8_lossy(&found.stdout);
     let number = line.split(':').nth(2).and_then(|number| number.parse().ok());
-    number.with_context(|| format!("there is no {what} {name:?}; nothing was done"))
+    number.ok_or_else(|| refusal!(Invalid, "there is no {what} {name:?}; nothing was done"))
 }
 
 fn mode(text: &str) -> Result<u32> {
     match u32::from_str_radix(text, 8) {
         Ok(mode @ ..=0o777) => Ok(mode),
-        _ => bail!("a mode is an octal number up to 0777, such as 0660"),
+        _ => refuse!(Invalid, "a mode is an octal number up to 0777, such as 0660"),
     }
 }

@@ -11,11 +11,11 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result};
 use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{is_reply, refusal, refuse, require};
 use lunfs_client::{control, location};
 use lunfs_health::Disagreements;
 use lunfs_paths::resolve::{self, Resolved};
@@ -221,9 +221,12 @@ fn start(line: &Single) -> Result<Option<Started>> {
     let socket = found.socket.clone();
     let mut differences = line.differences(&mount, found);
     match found.state {
-        Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) => bail!(
-            "the export at {socket} serves what had this name before: `lunfs unexport` it first"
-        ),
+        Some(ExportState::Replaced | ExportState::Deleted | ExportState::SnapshotDeleted) => {
+            refuse!(
+                Exists,
+                "the export at {socket} serves what had this name before: `lunfs unexport` it first"
+            )
+        }
         Some(ExportState::SocketLost) => {
             location::call(&mount, request::ListenAgain { socket: socket.clone() })?;
             errln!("{socket} was missing, and is back");
@@ -239,12 +242,16 @@ fn start(line: &Single) -> Result<Option<Started>> {
     if let Single::Nbd { since: Some(since), .. } = line {
         let disk = location::call(&mount, request::Disk { path, space: false })?;
         let exists = disk.snapshots.iter().any(|listed| listed.snapshot.name == *since);
-        ensure!(exists, "the disk has no snapshot {since:?}; the export at {socket} stays");
+        require!(
+            exists,
+            Invalid,
+            "the disk has no snapshot {since:?}; the export at {socket} stays"
+        );
     }
     let differs = format!("the export at {socket} differs in {}", differences.join(", "));
     let end = request::Unexport { socket: Some(socket), path: None, force: false };
     location::call(&mount, end).map_err(|e| match is_reply(&e, &ApiError::Busy) {
-        true => anyhow!("{differs}, and stays while it has clients: stop them first"),
+        true => refusal!(Busy, "{differs}, and stays while it has clients: stop them first"),
         false => e.context(format!("{differs}, and cannot be replaced")),
     })?;
     line.start().map(Some).with_context(|| format!("{differs}, and has ended"))
@@ -269,7 +276,7 @@ fn entries(dir: &Path) -> Vec<Entry> {
         let (first, first_words) =
             sockets.entry(line.address()).or_insert((place.clone(), words.clone()));
         if first_words != words {
-            *export = Err(anyhow!("{first} has the same socket"));
+            *export = Err(refusal!(Exists, "{first} has the same socket"));
         }
     }
     all
@@ -306,19 +313,22 @@ fn parse(line: &str) -> Result<Option<Single>> {
     let Line { export } = Line::try_parse_from(words).map_err(|error| {
         let text = error.render().to_string();
         let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-        anyhow!("{}", reason.split_whitespace().collect::<Vec<_>>().join(" "))
+        refusal!(Invalid, "{}", reason.split_whitespace().collect::<Vec<_>>().join(" "))
     })?;
     let common = export.common();
-    ensure!(
+    require!(
         common.path.disk.is_absolute() && export.address().is_absolute(),
+        Invalid,
         "the file and the socket need absolute paths"
     );
-    ensure!(
+    require!(
         !matches!(export, Single::Nbd { incoming: true, .. }),
+        Invalid,
         "--incoming announces one migration, and belongs in no list"
     );
-    ensure!(
+    require!(
         !matches!(export, Single::File { managed: true, .. }),
+        Invalid,
         "--managed lets an export end by itself, and belongs in no list"
     );
     Ok(Some(export))

@@ -6,7 +6,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
+use lunfs_client::failure::require;
 use lunfs_sys::text::{decode, encode, from_wide_units};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -39,7 +40,7 @@ pub fn split(line: &str) -> Result<Vec<OsString>> {
             _ => word.get_or_insert_default().push(c),
         }
     }
-    ensure!(closing.is_none(), "a quote is not closed");
+    require!(closing.is_none(), Invalid, "a quote is not closed");
     Ok(words.into_iter().chain(word).map(|word| decode(&word)).collect())
 }
 

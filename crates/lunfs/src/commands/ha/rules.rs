@@ -1,8 +1,9 @@
 //! `lunfs ha rule`: keeps workloads apart, together, or on named machines.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
+use lunfs_client::failure::require;
 use lunfs_client::records;
 use lunfs_ha::admin::{rules, scope};
 use lunfs_ha::site::Site;
@@ -125,8 +126,9 @@ fn of_workloads<'s>(sites: &'s [Site], names: &[String]) -> Result<&'s Site> {
     let first = scope::of_workload(sites, &names[0])?;
     for name in &names[1..] {
         let other = scope::of_workload(sites, name)?;
-        ensure!(
+        require!(
             other.point == first.point,
+            Invalid,
             "a rule relates the workloads of one volume, but {} has {}, and {} has {name}; \
              `lunfs ha move-records` unites them",
             first.point.display(),

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use lunfs_api::record;
 use lunfs_client::background;
+use lunfs_client::failure::refuse;
 use lunfs_image::survey::Found;
 use lunfs_import::vm::ids::Numbering;
 use lunfs_import::vm::inspect::Inspected;
@@ -128,7 +129,10 @@ impl<'a> Batch<'a> {
         let import = VmImport::of(inspected, self.order, ids)?;
         let first = self.taken.entry(import.layout.config.clone()).or_insert(row.file.clone());
         if *first != row.file {
-            bail!("{first} has the same name: import this one alone, with --name or --vmid");
+            refuse!(
+                Exists,
+                "{first} has the same name: import this one alone, with --name or --vmid"
+            );
         }
         // A VM that is in use needs no space, wherever its disks are by now.
         let is_in_use = import.check().is_ok_and(|earlier| earlier != Earlier::Unfinished);

@@ -10,7 +10,8 @@ use std::process::{Child, ExitCode, ExitStatus};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use lunfs_client::failure::refuse;
 use lunfs_core::env::Instant;
 use lunfs_host::daemon::history::History;
 use lunfs_host::daemon::parent::{self, DaemonExit};
@@ -139,7 +140,10 @@ impl Exited {
             _ => "Unmount".into(),
         };
         let data = synced_data(state.as_ref());
-        bail!("the daemon of {host} {what}; {data}. {first} the dead mount and mount again")
+        refuse!(
+            Failed,
+            "the daemon of {host} {what}; {data}. {first} the dead mount and mount again"
+        )
     }
 }
 

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Parser;
+use lunfs_client::failure::require;
 use lunfs_client::{control, force, location};
 use lunfs_terminal::out::outln;
 
@@ -93,8 +94,9 @@ fn is_mounted(options: &Options) -> Result<bool> {
 /// Only the automounter's process group may pass a pending mount point, so the daemon would hang.
 fn ensure_no_automount(dir: &Path) -> Result<()> {
     let is_ours = control::mount_at(dir)?.is_some();
-    ensure!(
+    require!(
         is_ours || !rustix::fs::statfs(dir).is_ok_and(|stats| stats.f_type == AUTOFS_MAGIC),
+        Unsupported,
         "lunfs cannot be automounted; nothing was done: remove x-systemd.automount"
     );
     Ok(())

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::{ErrorKind, request};
 use lunfs_cli::name;
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_rules::rejoin::ATTEMPTS_DEFAULT;
@@ -144,7 +145,7 @@ impl MountOptions {
         } else if let Some(holder) = value("gone=") {
             self.gone.push(name::holder(holder).with_context(invalid)?);
         } else if let Some(log) = value("log=") {
-            ensure!(log.starts_with('/'), "{}: it needs an absolute path", invalid());
+            require!(log.starts_with('/'), Invalid, "{}: it needs an absolute path", invalid());
             self.log = Some(log.into());
         } else if LABELS.iter().any(|label| option.starts_with(label)) {
             self.labels.push(option.to_owned());
@@ -154,7 +155,8 @@ impl MountOptions {
             || option.starts_with("comment="))
         {
             let known: Vec<&str> = FLAGS.iter().map(|(name, ..)| *name).collect();
-            bail!(
+            refuse!(
+                Invalid,
                 "the mount option {option:?} is not known; nothing was done. Known options: \
                  host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, \
                  offload, map-cache=, rejoin=, remount, {}",
@@ -177,21 +179,21 @@ fn split(list: &str) -> impl Iterator<Item = &str> {
 /// Changes the options of an existing mount. Unspecified options are preserved.
 pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     if !options.labels.is_empty() {
-        bail!("labels cannot be changed while it is mounted; nothing was done");
+        refuse!(Unsupported, "labels cannot be changed while it is mounted; nothing was done");
     }
     let info = || location::call(mount, request::Info);
     if !options.discards && info()?.mount.unmap_unit.is_some() {
-        bail!("nodiscard cannot be set while it is mounted; nothing was done");
+        refuse!(Unsupported, "nodiscard cannot be set while it is mounted; nothing was done");
     }
     if options.offload && info()?.mount.offload != Some(true) {
-        bail!("offload cannot be set while it is mounted; nothing was done");
+        refuse!(Unsupported, "offload cannot be set while it is mounted; nothing was done");
     }
     if let Some(wanted) = options.map_cache
         && location::call(mount, request::Watch { since: None })?
             .map_cache
             .is_some_and(|[_, now]| now != wanted)
     {
-        bail!("map-cache cannot be changed while it is mounted; nothing was done");
+        refuse!(Unsupported, "map-cache cannot be changed while it is mounted; nothing was done");
     }
     let now = mount.flags();
     // The atime modes are mutually exclusive.
@@ -213,7 +215,10 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
         && location::call(mount, request::Info).is_ok_and(|info| info.mount.read_only)
     {
         apply(now)?;
-        bail!("it was mounted with --read-only; nothing was done: unmount it, and mount it again");
+        refuse!(
+            ReadOnly,
+            "it was mounted with --read-only; nothing was done: unmount it, and mount it again"
+        );
     }
     Ok(())
 }
@@ -228,7 +233,7 @@ fn ensure_no_writer(mount: &Mount) -> Result<()> {
     let jobs = jobs.iter().filter(|job| !job.has_ended() && !job.kind.resumes());
     writers.extend(jobs.map(ToString::to_string));
     let (point, all) = (mount.point.display(), writers.join(", "));
-    ensure!(writers.is_empty(), "{point} is being written by {all}; nothing was done");
+    require!(writers.is_empty(), Busy, "{point} is being written by {all}; nothing was done");
     Ok(())
 }
 
@@ -237,7 +242,9 @@ fn list_of<T>(reply: lunfs_sys::Result<Vec<T>>, what: &str) -> Result<Vec<T>> {
     match reply {
         Ok(list) => Ok(list),
         Err(e) if daemon::is_gone(&e) || e.is_reply(&ErrorKind::UnknownRequest) => Ok(Vec::new()),
-        Err(e) => bail!("{}; nothing was done, since {what} may be writing", e.full_message()),
+        Err(e) => {
+            refuse!(Busy, "{}; nothing was done, since {what} may be writing", e.full_message())
+        }
     }
 }
 

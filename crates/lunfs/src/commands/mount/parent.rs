@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use lunfs_cli::name;
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::{control, location, runtime};
 use lunfs_format::Heartbeat;
 use lunfs_host::daemon::history::History;
@@ -157,7 +158,7 @@ impl Parent {
         let examined = examine_source(source, *copy)?;
         if *resume {
             let why = "the source is a copy of a volume that is mounted here";
-            ensure!(examined.copied.is_empty(), why);
+            require!(examined.copied.is_empty(), Invalid, "{why}");
         } else {
             check_requirements()?;
             point::ensure_free(&self.point, &examined.source, *nonempty)?;
@@ -399,15 +400,17 @@ pub fn examine_source(source: &Path, copy: bool) -> Result<Examined> {
 fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
     let shown = source.path().display();
     if let Some(user) = preflight::foreign_user_of(source)? {
-        bail!("{shown} is {user}; nothing was mounted");
+        refuse!(Busy, "{shown} is {user}; nothing was mounted");
     }
     match find_duplicate(source)? {
         Some(Duplicate::Copied(hosts)) => Ok(hosts),
-        Some(Duplicate::SameLun(user)) if !copy => bail!(
+        Some(Duplicate::SameLun(user)) if !copy => refuse!(
+            Busy,
             "{shown} is {user}; nothing was mounted: use that name, or --copy if this is a copy of \
              it"
         ),
-        Some(Duplicate::SameIdentity(twin)) if !copy => bail!(
+        Some(Duplicate::SameIdentity(twin)) if !copy => refuse!(
+            Invalid,
             "{shown} has the same volume identity as {twin}: one is a copy of the other. Nothing \
              was mounted. To read files of {shown}, add --copy. To write to both, run `lunfs \
              resignature` on the one that is the copy, while it is not mounted"

@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use lunfs_client::failure::refuse;
 use lunfs_client::{control, force};
 use lunfs_sys::Mount;
 use lunfs_sys::run::rejoin::Rejoin;
@@ -19,21 +20,24 @@ pub fn ensure_free(dir: &Path, source: &Path, may_hide: bool) -> Result<()> {
     let shown = dir.display();
     let around = control::enclosing_mounts(&point)?;
     if let Some(mount) = around.iter().find(|mount| is_same_volume(source, mount)) {
-        bail!(
+        refuse!(
+            Invalid,
             "cannot mount at {shown}: it lies in a mount of this same volume, at {}; nothing was \
              done. Give a directory outside of it",
             mount.point.display()
         );
     }
     if source.starts_with(&point) {
-        bail!(
+        refuse!(
+            Invalid,
             "cannot mount at {shown}: {} lies below it and would be hidden; nothing was done. \
              Give another directory",
             source.display()
         );
     }
     if let Some(needed) = NEEDED.iter().find(|needed| Path::new(needed).starts_with(&point)) {
-        bail!(
+        refuse!(
+            Invalid,
             "cannot mount at {shown}: lunfs itself needs {needed}, which would be hidden; nothing \
              was done. Give another directory"
         );
@@ -48,7 +52,8 @@ pub fn ensure_log_visible(dir: &Path, log: &Path) -> Result<PathBuf> {
     let log_dir = log.parent().and_then(|dir| std::fs::canonicalize(dir).ok());
     if log_dir.is_some_and(|log_dir| log_dir.starts_with(&point)) {
         let (log, dir) = (log.display(), dir.display());
-        bail!(
+        refuse!(
+            Invalid,
             "cannot log to {log}: it lies below the mount point {dir} and would be hidden; nothing \
              was done. Give another path with --log"
         );
@@ -63,16 +68,19 @@ fn directory(dir: &Path) -> Result<PathBuf> {
     if let Some(mount) = control::mount_at(dir)? {
         if !force::has_listener(&mount) && force::is_dead(&mount) {
             if let Some(state @ Rejoin::Waiting(_)) = Rejoin::of(&mount) {
-                bail!("a dead mount is at {shown}, and {state}; nothing was done");
+                refuse!(Exists, "a dead mount is at {shown}, and {state}; nothing was done");
             }
-            bail!("a dead mount is at {shown}; run `lunfs unmount {shown}`, then mount again");
+            refuse!(
+                Exists,
+                "a dead mount is at {shown}; run `lunfs unmount {shown}`, then mount again"
+            );
         }
-        bail!("{} is mounted at {shown} already", mount.source);
+        refuse!(Exists, "{} is mounted at {shown} already", mount.source);
     }
     let point = std::fs::canonicalize(dir).with_context(|| format!("cannot mount at {shown}"))?;
     let metadata = std::fs::metadata(&point).with_context(|| format!("cannot mount at {shown}"))?;
     if !metadata.is_dir() {
-        bail!("cannot mount at {shown}: it is not a directory");
+        refuse!(Invalid, "cannot mount at {shown}: it is not a directory");
     }
     Ok(point)
 }
@@ -83,7 +91,8 @@ fn ensure_empty(point: &Path, dir: &Path) -> Result<()> {
         std::fs::read_dir(point).with_context(|| format!("cannot mount at {shown}"))?;
     let Some(first) = entries.next() else { return Ok(()) };
     let first = first.with_context(|| format!("cannot list {shown}"))?.file_name();
-    bail!(
+    refuse!(
+        NotEmpty,
         "cannot mount at {shown}: it is not empty ({} is there); nothing was done. Give an empty \
          directory, or add --nonempty to hide its contents until you unmount",
         first.display()

@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
+use lunfs_client::failure::refusal;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::history::History;
 use lunfs_host::daemon::rejoin::{Predecessor, Reading, examine};
@@ -178,7 +179,10 @@ impl Rejoining {
         drop(state.store(Subject::Point(&self.point)));
         self.show(state);
         let advice = refusal.advice();
-        anyhow!("{refusal}, so it stays out; {data}. First {advice}. Then unmount, and mount again")
+        refusal!(
+            Stopped,
+            "{refusal}, so it stays out; {data}. First {advice}. Then unmount, and mount again"
+        )
     }
 
     pub fn show_waiting(&mut self, condition: Condition, problem: Option<String>) {

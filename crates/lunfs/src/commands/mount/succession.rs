@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
 use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::history::History;
@@ -159,7 +160,13 @@ pub fn own_program() -> Result<Command> {
 /// Removes the previous daemon's mount and returns its flags, which a remount may have changed.
 pub fn remove_dead_mount(dir: &Path) -> Result<Option<MountFlags>> {
     let Some(mount) = control::mount_at(dir)? else { return Ok(None) };
-    ensure!(force::is_dead(&mount), "{} is mounted at {} already", mount.source, dir.display());
+    require!(
+        force::is_dead(&mount),
+        Exists,
+        "{} is mounted at {} already",
+        mount.source,
+        dir.display()
+    );
     rustix::mount::unmount(&mount.point, UnmountFlags::DETACH)
         .with_context(|| format!("cannot remove the dead mount at {}", dir.display()))?;
     Ok(Some(mount.flags()))

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
+use lunfs_client::failure::refuse;
 use lunfs_client::force;
 use lunfs_client::wait::poll;
 use lunfs_sys::Mount;
@@ -43,7 +44,7 @@ pub(super) fn ensure_successor_can_mount(mount: &Mount) -> Result<()> {
     let mut check = check.spawn().with_context(|| format!("cannot execute {program}"))?;
     let Some(status) = poll(TIMEOUT, || check.try_wait().transpose()).transpose()? else {
         check.kill()?;
-        bail!("the storage does not respond to the checks of {program}");
+        refuse!(Io, "the storage does not respond to the checks of {program}");
     };
     match status.code() {
         Some(0) => {}
@@ -52,7 +53,8 @@ pub(super) fn ensure_successor_can_mount(mount: &Mount) -> Result<()> {
         _ => {
             let mut why = String::new();
             messages.rewind().and_then(|()| messages.read_to_string(&mut why))?;
-            bail!(
+            refuse!(
+                Failed,
                 "{program} could not mount ({status}): {}",
                 why.trim().trim_start_matches("lunfs: ")
             );

@@ -1,0 +1,50 @@
+//! Rejects the macros of anyhow in the clients, since their errors have no kind for scripts.
+
+use super::{File, Finding};
+
+const MACROS: [&str; 3] = ["anyhow!(", "bail!(", "ensure!("];
+/// These crates lie below `lunfs-client`, and know no daemon.
+const BELOW: [&str; 5] = ["image", "restic", "terminal", "vmfs", "vmware"];
+/// Parts of the paths of files that still have such errors. Never add one.
+const UNCONVERTED: [&str; 3] = ["lunfs-vm/src/attach/", "commands/attach.rs", "loop_holder.rs"];
+
+/// Finds errors that are made from text alone.
+pub fn check(files: &[File]) -> Vec<Finding> {
+    let what = "this error has no kind: use refusal!, refuse! or require! of lunfs_client::failure";
+    let findings = |file: &File| {
+        Vec::from_iter(lines_without_kind(file).map(|number| file.finding(number, what)))
+    };
+    files.iter().filter(|file| is_client(file)).flat_map(findings).collect()
+}
+
+fn is_client(file: &File) -> bool {
+    let is_of_crate = match file.path.strip_prefix("crates/clients/lunfs-") {
+        Some(rest) => !BELOW.contains(&rest.split('/').next().unwrap_or_default()),
+        None => file.path.starts_with("crates/lunfs/"),
+    };
+    let is_exempt = UNCONVERTED.iter().chain(&["tests"]).any(|part| file.path.contains(part));
+    is_of_crate && file.is_rust() && !is_exempt
+}
+
+fn lines_without_kind(file: &File) -> impl Iterator<Item = usize> {
+    let code = file.lines().take_while(|(_, line)| *line != "mod tests {");
+    code.filter(|(_, line)| MACROS.iter().any(|name| line.contains(name))).map(|(number, _)| number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_shipped_code_of_a_client_needs_kinds() {
+        for (path, text, count) in [
+            ("crates/clients/lunfs-pool/src/a.rs", "bail!(\"no\");", 1),
+            ("crates/lunfs/src/a.rs", "anyhow::ensure!(a, \"no\");", 1),
+            ("crates/lunfs/src/a.rs", "mod tests {\nbail!(\"no\");", 0),
+            ("crates/clients/lunfs-image/src/a.rs", "bail!(\"no\");", 0),
+        ] {
+            let file = File { path: path.into(), text: text.into() };
+            assert_eq!(check(&[file]).len(), count, "{path}: {text}");
+        }
+    }
+}
