@@ -266,8 +266,16 @@ impl Guest {
 
     /// Sectors of the disk.
     pub fn sectors(&mut self) -> u64 {
-        let config = self.query(24, &[halves(&[0, 60, 0]), vec![0; 60]].concat());
-        u64::from_le_bytes(config[12..20].try_into().expect("8 bytes"))
+        u64::from_le_bytes(self.config()[..8].try_into().expect("8 bytes"))
+    }
+
+    /// The logical block size of the disk.
+    pub fn logical_block(&mut self) -> u32 {
+        u32::from_le_bytes(self.config()[20..24].try_into().expect("4 bytes"))
+    }
+
+    fn config(&mut self) -> Vec<u8> {
+        self.query(24, &[halves(&[0, 60, 0]), vec![0; 60]].concat()).split_off(12)
     }
 
     /// Waits for a configuration change notification.

@@ -81,6 +81,14 @@ impl BlockFile {
         self.anchor.is_some()
     }
 
+    /// The unit of the offset and length of a write, in bytes. Each protocol announces it.
+    pub fn least_write(&self) -> u32 {
+        match self.is_anchored() {
+            true => self.volume.device.env.lun.capabilities().logical_block,
+            false => 1,
+        }
+    }
+
     pub(super) async fn take_anchor(&mut self) -> Result<()> {
         let marker_owner = MARKER_OWNERS + self.volume.device.nonce() % MARKER_OWNERS;
         let attr = self.volume.files.getattr(self.id).await?;
@@ -234,7 +242,7 @@ impl BlockFile {
     }
 
     fn partial_sector(&self, at: u64, len: u64) -> Error {
-        let unit = self.volume.device.env.lun.capabilities().logical_block;
+        let unit = self.least_write();
         let why = format!(
             "{}: a write of {len} bytes at {at} was refused, since an anchored disk takes only \
              whole sectors of the LUN: give its guest a logical block size of {unit}, and \

@@ -132,7 +132,7 @@ struct Context<'s> {
 impl Context<'_> {
     async fn execute(&self, operation: Operation, effect: Effect) -> FuseResult<Bytes> {
         let result = match operation {
-            Operation::Read { handle, at, len, loads_pages } => {
+            Operation::Read { handle, at, len, loads_pages, .. } => {
                 Box::pin(self.server.read(handle, at, len, loads_pages)).await
             }
             Operation::Write { handle, at, data, mut kind } => {

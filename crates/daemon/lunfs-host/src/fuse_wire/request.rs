@@ -238,6 +238,8 @@ pub enum Operation {
         len: u32,
         /// The bytes are for the page cache.
         loads_pages: bool,
+        /// It is direct and at the start of the file, as when QEMU tries an alignment.
+        may_probe: bool,
     },
     Readdir {
         handle: u64,
@@ -417,14 +419,14 @@ fn handle_operation(
             match opcode {
                 op::READ => {
                     let loads_pages = d.u32()? & READ_LOCKOWNER == 0;
+                    let flags = d.u64().and(d.u32()).unwrap_or(0).cast_signed();
+                    let may_probe = at == 0 && flags & libc::O_DIRECT != 0;
                     // QEMU probes with this read. If it succeeded, QEMU would assume sectors of
                     // 4096 bytes, and refuse a size that is no multiple of that.
-                    if (at, len) == (0, 1)
-                        && d.u64().and(d.u32())?.cast_signed() & libc::O_DIRECT != 0
-                    {
+                    if may_probe && len == 1 {
                         return Some(Err(Errno::INVAL));
                     }
-                    Operation::Read { handle, at, len, loads_pages }
+                    Operation::Read { handle, at, len, loads_pages, may_probe }
                 }
                 _ => Operation::Readdir {
                     handle,

@@ -169,8 +169,13 @@ async fn negotiate(
         (&mut *reader).take(len.into()).read_to_end(&mut data).await?;
         // Reread, so that a new client sees a file that has grown.
         let size = size(&file).await?;
-        let offer =
-            Offer { name: &file.name, size, read_only: file.refuses_writes(), since: file.since() };
+        let offer = Offer {
+            name: &file.name,
+            size,
+            read_only: file.refuses_writes(),
+            least_write: file.least_write(),
+            since: file.since(),
+        };
         match options::respond(option, &data, &offer, &mut negotiated) {
             OptionReply::Continue(bytes) => writer.write_all(&bytes).await?,
             OptionReply::Transmit(bytes) => {

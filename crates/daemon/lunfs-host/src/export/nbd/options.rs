@@ -17,8 +17,6 @@ pub const OPTION_DATA_MAX: u32 = 16 << 10;
 /// Size of an option header.
 pub const OPTION_HEADER: usize = 16;
 
-/// The smallest request: the volume reads and writes any byte range.
-const BLOCK_MIN: u32 = 1;
 /// The smallest write that needs no read-modify-write.
 const BLOCK_PREFERRED: u32 = 4096;
 /// The largest read or write, which is also the default that clients assume.
@@ -30,6 +28,8 @@ pub struct Offer<'a> {
     pub name: &'a str,
     pub size: u64,
     pub read_only: bool,
+    /// The unit to which a client must align its requests.
+    pub least_write: u32,
     /// The base snapshot for changed-block queries.
     pub since: Option<&'a str>,
 }
@@ -227,7 +227,8 @@ impl Replies {
         const BLOCK_SIZE: u16 = 3;
         let (size, flags) = (offer.size.to_be_bytes(), offer.flags(negotiated).to_be_bytes());
         self.add(reply_type::INFO, &[&EXPORT.to_be_bytes(), &size, &flags]);
-        let sizes = [BLOCK_MIN, BLOCK_PREFERRED, PAYLOAD_MAX].map(u32::to_be_bytes).concat();
+        let sizes =
+            [offer.least_write, BLOCK_PREFERRED, PAYLOAD_MAX].map(u32::to_be_bytes).concat();
         self.add(reply_type::INFO, &[&BLOCK_SIZE.to_be_bytes(), &sizes]);
         if let Some(name) = name {
             self.add(reply_type::INFO, &[&NAME.to_be_bytes(), name]);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const OFFER: Offer<'_> = Offer { name: "vm.raw", size: 1 << 30, read_only: false, since: None };
+const OFFER: Offer<'_> =
+    Offer { name: "vm.raw", size: 1 << 30, read_only: false, least_write: 1, since: None };
 const GO: u32 = 7;
 const SET_CONTEXT: u32 = 10;
 

@@ -218,6 +218,10 @@ impl FileFrontend {
     fn route(&mut self, request: Request) -> Option<Io> {
         let io = |handle, action| Io::new(request.unique, handle, action);
         match request.operation {
+            // QEMU aligns its requests to the first size that succeeds.
+            Ok(Operation::Read { len, may_probe: true, .. }) if len < self.view.least_write => {
+                self.reply(request.unique, Err(Errno::INVAL));
+            }
             Ok(Operation::Read { handle, at, len, .. }) => {
                 return Some(io(handle, Action::Read { at, len }));
             }

@@ -65,6 +65,7 @@ pub struct View {
     pub size: u64,
     pub table: HandleTable,
     pub is_anchored: bool,
+    pub least_write: u32,
 }
 
 impl View {
@@ -121,8 +122,12 @@ impl<'a> Session<'a> {
     }
 
     fn view(&self) -> View {
-        let (table, is_anchored) = (self.state.table().borrow().clone(), self.file.is_anchored());
-        View { size: self.size.get(), table, is_anchored }
+        View {
+            size: self.size.get(),
+            table: self.state.table().borrow().clone(),
+            is_anchored: self.file.is_anchored(),
+            least_write: self.file.least_write(),
+        }
     }
 
     async fn execute(&self, message: Message) -> (u64, Result<Reply>) {

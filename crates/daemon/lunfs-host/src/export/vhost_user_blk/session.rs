@@ -64,7 +64,8 @@ pub async fn serve(
         (client.into_std()?, Mailbox::new(&file.cache, &file.counts, &file.boot_trace)?);
     let (shared, guest, done) = (Arc::<Shared>::default(), file.new_guest(peer), Notify::new());
     let (disk, serial) = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
-    let disk = BlkDevice { ignores_discards: file.is_anchored(), ..disk };
+    let disk =
+        BlkDevice { ignores_discards: file.is_anchored(), least_write: file.least_write(), ..disk };
     let device = |pipeline| Device::new(client, pipeline, disk, serial, Arc::clone(&shared));
     let answer = async |event| follow_rings(&file, &guest, event).await.map(Answer::Gate);
     let serving = async {

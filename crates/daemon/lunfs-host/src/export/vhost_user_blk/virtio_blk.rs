@@ -54,13 +54,15 @@ pub struct BlkDevice {
     pub rings: u16,
     /// Its disk is anchored, so a discard frees nothing.
     pub ignores_discards: bool,
+    /// In bytes. The guest gets it as its logical block size, if it exceeds a sector.
+    pub least_write: u32,
     /// The negotiated subset of `features`.
     pub negotiated: u64,
 }
 
 impl BlkDevice {
     pub fn new(size: u64, read_only: bool, rings: u16) -> BlkDevice {
-        BlkDevice { size, read_only, rings, ignores_discards: false, negotiated: 0 }
+        BlkDevice { size, read_only, rings, ignores_discards: false, least_write: 1, negotiated: 0 }
     }
 
     /// `VIRTIO_BLK_F_CONFIG_WCE` is not offered: the client does not repeat the guest's choice when
@@ -89,20 +91,23 @@ impl BlkDevice {
     }
 
     fn whole_config(&self) -> Vec<u8> {
-        let block = BLOCK / SECTOR;
+        let logical_block = self.least_write.max(SECTOR as u32);
+        let per_block = BLOCK / u64::from(logical_block);
         let mut config = self.sectors().to_le_bytes().to_vec();
         config.extend([SEGMENT_MAX, SEGMENTS_MAX].map(u32::to_le_bytes).concat());
         // Geometry, which is not offered.
         config.extend([0; 4]);
-        config.extend((SECTOR as u32).to_le_bytes());
-        // Topology: log2 of the sectors per block, alignment offset, minimum and optimal I/O size.
-        config.extend([block.ilog2() as u8, 0, block as u8, 0, 0, 0, 0, 0]);
+        config.extend(logical_block.to_le_bytes());
+        // Topology: log2 of the logical blocks per block, alignment offset, minimum and optimal
+        // I/O size.
+        config.extend([per_block.ilog2() as u8, 0, per_block as u8, 0, 0, 0, 0, 0]);
         // Write-back cache.
         config.extend([1, 0]);
         config.extend(self.rings.to_le_bytes());
         // Discard: maximum sectors, ranges per request, alignment. Write zeroes: maximum sectors,
         // ranges per request, may unmap.
-        let limits = [SECTORS_MAX, 1, block as u32, SECTORS_MAX, 1, 1];
+        let sectors_max = SECTORS_MAX - SECTORS_MAX % (logical_block / SECTOR as u32);
+        let limits = [sectors_max, 1, (BLOCK / SECTOR) as u32, sectors_max, 1, 1];
         config.extend(limits.map(u32::to_le_bytes).concat());
         config
     }
