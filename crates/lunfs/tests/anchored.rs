@@ -10,7 +10,7 @@ use std::time::Instant;
 use lunfs_harness::guest::{DISCARD, Guest, READ, WRITE, ZERO, export};
 use lunfs_harness::nbd::{self, Client};
 use lunfs_harness::vmdk::Vm;
-use lunfs_harness::{Fixture, Host, daemon_of, json, run_ok, wait_until};
+use lunfs_harness::{Fixture, Host, LoopDevice, Mount, daemon_of, json, run_ok, wait_until};
 use lunfs_needs::test_needs;
 use rustix::process::{Signal, kill_process};
 
@@ -184,8 +184,9 @@ fn each_protocol_ignores_trims_zeroes_in_place_and_follows_a_growth() {
     for command in ["snapshot create a/d@s", "clone a/d a/e", "disk resize a/d 1M --shrink"] {
         refused(&fixture, &format!("lunfs {command}"), "disk share --undo");
     }
+    refused(&fixture, "cat a/d", "Device or resource busy");
     // libvirt skips the file in the refresh of a pool only after this error.
-    refused(&fixture, "cat a/d", "Operation not permitted");
+    refused(&fixture, "dd if=a/d iflag=nonblock", "No such device or address");
 
     drop((guest, client));
     ok(&fixture, "for e in guest.sock n.sock f.raw; do lunfs unexport --force $e; done");
@@ -195,6 +196,34 @@ fn each_protocol_ignores_trims_zeroes_in_place_and_follows_a_growth() {
     );
     let disk = fs::read(b.path("d")).unwrap();
     assert!(disk.starts_with(b"old\n") && disk[4096..16384] == expected);
+}
+
+/// NBD announced single bytes, and the others 512. So QEMU did not align its requests, and failed.
+#[test_needs(fuse, qemu, loop_device)]
+fn each_protocol_announces_the_least_write() {
+    for sector in [512, 4096] {
+        let fixture = Fixture::empty(&format!("anchored-{sector}"));
+        ok(&fixture, "truncate -s 256M lun");
+        let device = LoopDevice::new(&fixture, "lun", sector);
+        ok(&fixture, &format!("lunfs format {}", device.0));
+        let _a = Mount::new(&fixture, &device.0, "a");
+        for (disk, flag, least) in [("shared", "", 1), ("anchored", "--anchor", sector)] {
+            ok(
+                &fixture,
+                &format!(
+                    "lunfs disk create a/{disk} --size 1M; lunfs disk share a/{disk} {flag}
+                    lunfs export nbd a/{disk} --shared --socket n.sock
+                    lunfs export file a/{disk} --shared --at f.raw
+                    qemu-nbd --list --socket $PWD/n.sock | grep -x ' *min block: {least}'
+                    qemu-io -f raw -c 'write -P 1 100 100' 'nbd+unix:///?socket=n.sock'
+                    qemu-io -f raw -t none -c 'write -P 2 200 9' -c 'read -P 1 100 100' f.raw"
+                ),
+            );
+            let socket = export(&fixture, &format!("a/{disk}"), &["--shared"]);
+            assert_eq!(Guest::connect(&socket).logical_block(), least.max(512));
+            ok(&fixture, "for e in guest.sock n.sock f.raw; do lunfs unexport --force $e; done");
+        }
+    }
 }
 
 #[test_needs(fuse, linux_6_9)]

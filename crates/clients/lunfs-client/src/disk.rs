@@ -217,7 +217,11 @@ impl Disk {
     /// Opens it.
     pub fn open(&self, flags: OFlags) -> Result<File> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = fs::openat(&*self.dir, &self.name, flags, Mode::empty()).map(File::from);
+        let file = match fs::openat(&*self.dir, &self.name, flags, Mode::empty()) {
+            // The state of the disk has refused it. NONBLOCK only guards against a FIFO.
+            Err(Errno::NXIO) if self.entry().is_file() => Err(Errno::BUSY),
+            opened => opened.map(File::from),
+        };
         let file = file.with_context(|| format!("cannot open {}", self.shown()))?;
         let found = file.metadata()?;
         let is_here = found.is_file() && found.dev() == fs::fstat(&*self.dir)?.st_dev;

@@ -99,14 +99,25 @@ impl Departure<'_> {
     }
 }
 
+/// The conditions that refuse a move on the host of the disk's guest too.
+fn obstacles_on_any_host() -> impl Iterator<Item = Condition> {
+    let all = Condition::ALL.iter().copied();
+    all.filter(|condition| Operation::Move.is_refused_by(*condition) && !condition.is_use())
+}
+
 /// The host other than `own` that alone uses a disk.
 pub fn other_user(disk: &Disk, own: &str) -> Result<Option<String>> {
     let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
     let mut users = match writer {
         Some(other) if other != own => vec![other],
-        // Any failure leads to the costlier question, which reports its own errors.
-        _ if disk.check(Operation::Move).is_err() => Vec::from_iter(users_of(disk)?),
-        _ => Vec::new(),
+        _ => match disk.check(Operation::Move) {
+            Ok(()) => Vec::new(),
+            Err(why) if obstacles_on_any_host().any(|it| is_refused_by(&why, it)) => {
+                return Err(why);
+            }
+            // Any other failure leads to the costlier question, which reports its own errors.
+            Err(_) => Vec::from_iter(users_of(disk)?),
+        },
     };
     let hosts = users.join(" and ");
     require!(users.len() < 2, Busy, "the hosts {hosts} use it: bring its VMs to one machine");
@@ -118,6 +129,11 @@ fn ensure_exported_by(disk: &Disk, host: &str) -> Result<()> {
     let found = disk.call(request::Disk { path: disk.path(), space: true })?;
     let conditions = found.conditions.unwrap_or_default();
     let find = |wanted: Condition| conditions.iter().find(|found| found.name == wanted.name());
+    for condition in obstacles_on_any_host() {
+        if let Some(found) = find(condition) {
+            refuse!(Busy, "{}. {}", found.text, condition.remedy(&disk.shown()));
+        }
+    }
     if let Some(reader) = find(Condition::SnapshotRead) {
         refuse!(Busy, "{}: end that, or wait for its end", reader.text);
     }

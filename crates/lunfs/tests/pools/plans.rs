@@ -96,3 +96,15 @@ fn media_move_while_the_vms_of_several_machines_read_them() {
     }
     assert_eq!(one.ok("lunfs pool work; ls a"), "");
 }
+
+/// The plan promised the move, or advised bringing both nodes of the cluster to one machine.
+#[test_needs(fuse, qemu)]
+fn the_anchor_is_the_obstacle_wherever_the_guests_are() {
+    let fixture = images("anchor");
+    let [one, two] = Machine::pair(&fixture);
+    one.ok("lunfs pool create p a b c; new a/d 1; lunfs disk share --anchor a/d");
+    for machine in [&two, &one] {
+        machine.ok("lunfs export nbd a/d --shared --socket $host.sock");
+        one.ok("lunfs pool drain a --dry-run 2>&1 | grep 'is anchored.*share --undo'");
+    }
+}

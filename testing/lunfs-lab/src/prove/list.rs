@@ -5,9 +5,9 @@ use anyhow::Result;
 use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_verify, disks, enumerate, exhaustive, fuzz, guest, ha, kill_daemon, kill_group,
-    last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme, reports, san,
-    simulator, stop, suites, tools, torture, vmfs, vmware, watch,
+    disk_states, disk_verify, disks, enumerate, exhaustive, fuzz, guest, ha, kill_daemon,
+    kill_group, last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme,
+    reports, san, simulator, stop, suites, tools, torture, vmfs, vmware, watch,
 };
 use crate::released::{FIRST, LAST, V0_4, V0_5};
 
@@ -400,6 +400,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         plan: Plan::takes(4),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
         run: vmware::kinds::run,
+    },
+    Scenario {
+        name: "disk-states",
+        about: "each state of a disk passes libvirt's pool, the plugin's listing and a drain's plan",
+        plan: Plan::takes(2),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu],
+        run: disk_states::run,
     },
     Scenario {
         name: "vmware-wave",

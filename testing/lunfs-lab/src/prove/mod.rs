@@ -9,6 +9,7 @@ mod copy_tree;
 mod demo;
 mod disk_many;
 mod disk_sizes;
+mod disk_states;
 mod disk_verify;
 mod disks;
 mod enumerate;

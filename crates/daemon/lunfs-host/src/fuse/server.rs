@@ -13,7 +13,6 @@ use lunfs_core::{
     Seek, SetAttr, Sharing, Space, Volume, Writer,
 };
 use lunfs_format::BlockNo;
-use lunfs_rules::disk_state::Condition;
 use lunfs_sys::boottime;
 use lunfs_sys::process::{is_killed, process_of};
 use rustix::io::Errno;
@@ -339,12 +338,12 @@ impl Server {
         if access == Access::Read
             && self.nodes.borrow().is_disk(node)
             && let Err(error) = self.volume.files.admit_reader(file).await
-            && let Some(fact) = error.refusal
+            && error.refusal.is_some()
         {
             self.volume.files.close(file, access);
-            // The refresh of a pool of libvirt skips a file after EPERM, and fails after EBUSY.
-            let is_anchored = fact.condition == Condition::Anchored;
-            return Err(if is_anchored { Errno::PERM } else { Errno::BUSY });
+            // The refresh of a pool of libvirt opens each file with this flag. It skips one after
+            // ENXIO, and stops the pool after EBUSY. On FUSE it does so after EPERM too.
+            return Err(if flags & libc::O_NONBLOCK == 0 { Errno::BUSY } else { Errno::NXIO });
         }
         Ok(self.opened(file, node, access, flags, sharing))
     }

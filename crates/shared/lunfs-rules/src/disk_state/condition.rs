@@ -36,6 +36,14 @@ macro_rules! conditions {
     };
 }
 
+impl Condition {
+    /// Whether a running user of the disk causes it, so that the host of that user may do what
+    /// others may not. These come last, so a refusal names one only if no other stands in the way.
+    pub fn is_use(self) -> bool {
+        self > Condition::GuestWaits
+    }
+}
+
 // Released Proxmox VE plugins repeat a deletion after "is in use", "is locked" and "uses the disk".
 conditions! {
     Deleted = "deleted", NotFound,

@@ -27,6 +27,7 @@ const PACKAGES: &[&str] = &[
     "libvirt0",
     "libvirt-daemon-driver-qemu",
     "libvirt-daemon-driver-secret",
+    "libvirt-daemon-driver-storage",
     "libvirt-clients",
     "qemu-system-x86",
 ];
