@@ -18,7 +18,7 @@ use lunfs_terminal::out::{errln, outln};
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Contents, Stored, map_path};
 use crate::settings::Settings;
-use crate::{damage, watch};
+use crate::{damage, monitor, watch};
 
 /// Lists the backups, oldest first.
 pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
@@ -73,7 +73,7 @@ fn wanted<'a>(options: &Verify, catalogue: &'a Catalogue) -> Result<Vec<&'a Back
 pub fn verify(settings: &Settings, options: &Verify) -> Result<()> {
     let repository = &settings.open()?;
     let verified = settings.reading(repository, options.no_lock, |_| {
-        let catalogue = &Catalogue::load(repository)?;
+        let catalogue = &monitor::compared_catalogue(repository)?;
         let (wanted, index) = (wanted(options, catalogue)?, &damage::index(repository)?);
         let (mut sound, mut rows, mut failed) = (HashSet::new(), Vec::new(), Vec::new());
         for backup @ Backup { id, name, .. } in &wanted {

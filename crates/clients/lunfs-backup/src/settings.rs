@@ -10,7 +10,8 @@ use lunfs_restic::repository::Repository;
 use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 
-use crate::variables::{Open, PASSWORD, REPOSITORY, Variables};
+use crate::monitor;
+use crate::variables::{Open, PASSWORD, REPOSITORY, Variables, is_wrong_password};
 
 /// The options of all commands, and the variables that complete them.
 pub struct Settings {
@@ -30,9 +31,14 @@ impl Settings {
         self.connect(Repository::create)
     }
 
-    /// Opens the repository.
+    /// Opens the repository, and tells `status` whether it is there.
     pub fn open(&self) -> Result<Repository> {
-        self.connect(Repository::open)
+        let opened = self.connect(Repository::open);
+        // The password may have been mistyped.
+        if !opened.as_ref().is_err_and(is_wrong_password) {
+            monitor::note_opened(&self.location(), &opened);
+        }
+        opened
     }
 
     /// Runs `work` under a shared lock.
@@ -85,12 +91,7 @@ impl Settings {
     /// The location of the repository without its secrets, also if that cannot be opened. Empty if
     /// it is unknown.
     pub fn location(&self) -> String {
-        let location = self.variables().map(|all| all.0[REPOSITORY].clone()).unwrap_or_default();
-        let public = match (location.split_once("://"), location.rsplit_once('@')) {
-            (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
-            _ => location,
-        };
-        public.trim_end_matches('/').into()
+        self.variables().map(|all| all.location()).unwrap_or_default()
     }
 
     fn connect(&self, open: Open) -> Result<Repository> {

@@ -118,6 +118,11 @@ impl Variables {
         Ok(Variables(all))
     }
 
+    /// The location of the repository without its secrets.
+    pub fn location(&self) -> String {
+        public(&self.0[REPOSITORY])
+    }
+
     /// Opens the repository for a guest.
     pub fn open(&self) -> Result<Repository> {
         self.connect(Repository::open, TIMEOUT)
@@ -130,18 +135,32 @@ impl Variables {
         require!(!password.is_empty(), Invalid, "the password is empty");
         let access = Access { variable: &variable, timeout, notify: |line| errln!("{line}") };
         let open = |password: &String| open(&self.0[REPOSITORY], access, password.as_bytes());
-        let is_wrong = |why: &anyhow::Error| why.to_string().starts_with(WRONG_PASSWORD);
         let wrong = match open(password) {
-            Err(why) if is_wrong(&why) => why,
+            Err(why) if is_wrong_password(&why) => why,
             opened => return opened,
         };
         let Some(former) = self.0.get(FORMER).filter(|former| *former != password) else {
             return Err(wrong);
         };
-        let repository = open(former).map_err(|why| if is_wrong(&why) { wrong } else { why })?;
+        let repository =
+            open(former).map_err(|why| if is_wrong_password(&why) { wrong } else { why })?;
         errln!("restic would misread the password: write all of it as RESTIC_PASSWORD='...'");
         Ok(repository)
     }
+}
+
+/// A location without its secrets, as expectations have it.
+pub fn public(location: &str) -> String {
+    let public = match (location.split_once("://"), location.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
+        _ => location.into(),
+    };
+    public.trim_end_matches('/').into()
+}
+
+/// Whether a repository is there, but has no key for the password.
+pub fn is_wrong_password(why: &anyhow::Error) -> bool {
+    why.to_string().starts_with(WRONG_PASSWORD)
 }
 
 /// Says how to make a repository known to a machine.

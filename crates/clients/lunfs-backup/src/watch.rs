@@ -265,7 +265,7 @@ impl<'a> Watch<'a> {
     fn examine(&self, repository: &Repository, id: &str) -> Result<Vec<Finding>> {
         let users = Vec::from_iter(self.users.iter().filter(|user| user.stored.repository == id));
         let work = |lock: Option<&Held<'_>>| {
-            let catalogue = &Catalogue::load(repository)?;
+            let catalogue = &monitor::compared_catalogue(repository)?;
             damage::review(repository, catalogue)?;
             let mut all = self.unused(repository, catalogue);
             if !users.is_empty() {
@@ -349,7 +349,7 @@ impl<'a> Watch<'a> {
     /// Replaces the earlier findings about one repository, or all. Returns those that count.
     fn conclude(self, only: Option<&str>) -> Result<Vec<Finding>> {
         let is_outdated = |old: &Finding| match old.code {
-            Code::Damaged | Code::RetentionFailed => false,
+            Code::Damaged | Code::Lost | Code::RetentionFailed => false,
             Code::PinRenewed => old.due_ms + DAY_MS < now_ms(),
             _ if old.is_critical() && !self.points.contains(&old.mountpoint) => false,
             _ => only.is_none_or(|id| old.repository == id),
@@ -396,8 +396,15 @@ pub fn run(settings: &Settings) -> Result<()> {
     let mut ids = BTreeSet::new();
     let firsts = watch.users.iter().filter(|user| ids.insert(user.stored.repository.clone()));
     let mut found = Vec::from_iter(firsts.flat_map(|user| watch.follow(&user.stored)));
+    let mut locations = BTreeSet::new();
     for variables in variables::configured("") {
-        let examined = variables.and_then(|variables| variables.open()).and_then(|repository| {
+        let opened = variables.and_then(|variables| {
+            let opened = variables.open();
+            monitor::note_opened(&variables.location(), &opened);
+            locations.insert(variables.location());
+            opened
+        });
+        let examined = opened.and_then(|repository| {
             let id = repository.config.id.to_string();
             if ids.insert(id.clone()) { watch.examine(&repository, &id) } else { Ok(Vec::new()) }
         });
@@ -411,10 +418,18 @@ pub fn run(settings: &Settings) -> Result<()> {
         }
     }
     watch.findings.extend(found);
-    let (disks, findings) = (watch.users.len(), watch.conclude(None)?);
+    let disks = watch.users.len();
+    let mut findings = watch.conclude(None)?;
+    let is_loss = |old: &Finding| old.code == Code::Lost && locations.contains(&old.repository);
+    for loss in monitor::findings()?.into_iter().filter(is_loss) {
+        errln!("{}; {}", loss.what, loss.advice);
+        findings.push(loss);
+    }
     let text = format!("{disks} disks need a backup; {} findings", findings.len());
     settings.print(&Watched { disks, findings: findings.clone() }, &text);
-    let is_bad = |finding: &Finding| finding.is_critical() || finding.code == Code::Unchecked;
+    let is_bad = |finding: &Finding| {
+        finding.is_critical() || matches!(finding.code, Code::Unchecked | Code::Lost)
+    };
     require!(!findings.iter().any(is_bad), Failed, "not all disks are known to be safe");
     Ok(())
 }

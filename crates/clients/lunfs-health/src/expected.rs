@@ -1,5 +1,6 @@
 //! The state of each expected backup, replica and scrub, and its problem.
 
+use lunfs_api::backup::Finding;
 use lunfs_api::record;
 use lunfs_api::watchlist::{Expectation, Routine, Subject};
 use lunfs_terminal::time::duration;
@@ -30,7 +31,7 @@ record! {
         pub last_attempt_ms: Option<u64>,
         /// The host of that attempt; null if that is unknown.
         pub host: Option<String>,
-        /// Why the last attempt has failed, or null.
+        /// Why the last attempt has failed, or its backup is lost; or null.
         pub error: Option<String>,
     }
 }
@@ -71,6 +72,18 @@ impl ExpectedRow {
     /// Whether it has failed or is overdue.
     pub fn is_problem(&self) -> bool {
         [FAILED, OVERDUE].contains(&&*self.state)
+    }
+
+    /// Whether it looks well, although its repository has lost its last backup since.
+    pub(crate) fn is_outdated_by(&self, loss: &Finding) -> bool {
+        loss.concerns(&self.subject)
+            && self.error.is_none()
+            && self.last_good_ms.is_some_and(|ms| ms <= loss.due_ms)
+    }
+
+    pub(crate) fn fail(&mut self, why: &str) {
+        self.state = FAILED.into();
+        self.error = Some(why.into());
     }
 
     /// Its work, as in `the backup of db to /mnt/nas`.

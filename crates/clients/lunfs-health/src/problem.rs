@@ -88,7 +88,7 @@ record! {
     pub struct ProblemRow {
         /// `unknown`, `warning` or `critical`.
         pub level: String,
-        /// Machine: `no_mounts`, `state_unreadable`, `run_full`;
+        /// Machine: `no_mounts`, `state_unreadable`, `run_full`, `hook_failing`;
         /// mount: `not_mounted`, `dead_mount`, `daemon_hung`, `daemon_outdated`, `stopped`,
         /// `rejoined`, `unreachable`, `query_failed`;
         /// storage: `lease_expired`, `storage_stalled`, `waiting`,
@@ -105,8 +105,9 @@ record! {
         /// `export_unserved`; disks: `chain_long`, `disk_short`, `source_unreachable`,
         /// `fill_stalled`, `fill_paused`; jobs: `job_failed`; damage: `scrub_data`,
         /// `scrub_metadata`, `scrub_failed`, `scrub_overdue`, `repaired`, `damaged`; backups:
-        /// `backup_failed`, `backup_overdue`, `backup_damaged`, `retention_failed`, `guest_held`,
-        /// `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`, `pin_unused`;
+        /// `backup_failed`, `backup_overdue`, `backup_damaged`, `backup_lost`, `retention_failed`,
+        /// `guest_held`, `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`,
+        /// `pin_unused`;
         /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
         /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`;
         /// named locks: `lock_frozen`, `ha_unreadable`, and the codes of `ha status`.

@@ -1,7 +1,9 @@
 //! The diagnosis of a machine: all problems of each mount, and the verdict about them.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
+use lunfs_api::backup::{Code, Finding};
 use lunfs_api::watchlist::{Expectation, Routine};
 
 use crate::diagnose::diagnose;
@@ -64,6 +66,16 @@ impl Report {
         self.expected.extend(rows);
     }
 
+    /// A loss is a problem while it concerns a backup that is expected.
+    fn add_loss(&mut self, loss: &Finding) {
+        let mut is_problem = false;
+        for row in self.expected.iter_mut().filter(|row| row.is_outdated_by(loss)) {
+            row.fail(&loss.what);
+            is_problem = true;
+        }
+        self.problems.extend(is_problem.then(|| backups::problem_of(loss)));
+    }
+
     /// The level of its worst problem.
     pub fn level(&self) -> Level {
         self.problems.first().map_or(Level::Ok, |worst| worst.level)
@@ -106,6 +118,18 @@ fn of_machine(local: &Local) -> impl Iterator<Item = Problem> {
     unreadable.chain(full)
 }
 
+/// Each daemon reports the hooks of the whole machine.
+fn of_hooks(reports: &[Report]) -> Vec<Problem> {
+    let all = reports.iter().filter_map(Report::facts);
+    let names = BTreeSet::from_iter(all.flat_map(|facts| &facts.watch.failing_hooks));
+    let problem = |name: &String| {
+        let what = format!("the hook {name} fails, so its events are not delivered");
+        let advice = "`lunfs hooks` shows why, and `lunfs hooks run` tries again";
+        Level::Warning.problem("hook_failing", what, advice).about(name)
+    };
+    names.into_iter().map(problem).collect()
+}
+
 impl Diagnosis {
     /// Judges all that is known of a machine.
     pub fn of(Machine { mounts, other_members, local, now_ms }: Machine) -> Diagnosis {
@@ -114,6 +138,7 @@ impl Diagnosis {
             Vec::from_iter(all.filter(|(_, seen)| seen.is_down()).map(|(point, _)| point.clone()));
         let report = |(point, seen)| Report::new(point, seen, &down, now_ms);
         let mut reports = Vec::from_iter(mounts.into_iter().map(report));
+        let failing_hooks = of_hooks(&reports);
         let Some(first) = reports.first_mut() else {
             // A check that finds nothing to check must not pass.
             let problem =
@@ -121,8 +146,12 @@ impl Diagnosis {
             return Diagnosis { reports, unexamined: Some(problem), now_ms };
         };
         first.add_expected(&local.expected, now_ms);
-        first.problems.extend(of_machine(&local));
+        first.problems.extend(of_machine(&local).chain(failing_hooks));
         for finding in &local.findings {
+            if finding.code == Code::Lost {
+                reports.iter_mut().for_each(|report| report.add_loss(finding));
+                continue;
+            }
             let own = reports.iter().position(|report| report.point == finding.mountpoint);
             // That of a mount which was not asked for is left out.
             let index = own.or((!local.mounted.contains(&finding.mountpoint)).then_some(0));

@@ -36,6 +36,26 @@ fn each_host_reports_a_backup_that_has_failed_was_killed_or_has_never_run() {
     site.refused("lunfs expect remove backup web", "no such backup");
 }
 
+/// `status` called the backups good until the next one failed.
+#[test_needs(fuse)]
+fn status_shows_that_the_expected_backups_are_gone_once_a_command_has_seen_it() {
+    let site = Site::new("lost");
+    site.ok(&format!("{DISKS}; configure; lunfs backup create --each a/d a/e --monitor 9h"));
+    site.refused("RESTIC_PASSWORD=typo lunfs backup list", "password");
+    assert_eq!(codes(&site, "a"), "");
+    for command in ["watch", "verify", "list"] {
+        site.refused(&format!("mv repo away; lunfs backup {command}"), "no repository");
+        assert_eq!(codes(&site, "a"), "backup_lost", "{command}");
+        site.ok("lunfs status | grep '0 of 2 are up to date'");
+        site.ok(&format!("mv away repo; lunfs backup {command}; lunfs status"));
+    }
+    site.refused("rm -r repo; init; lunfs backup watch", "has no backup of");
+    assert_eq!(codes(&site, "a"), "backup_lost backup_lost");
+    site.ok("lunfs backup create a/d");
+    assert_eq!(codes(&site, "a"), "backup_lost");
+    site.ok("lunfs expect remove backup a/e; lunfs status; lunfs backup watch");
+}
+
 #[test_needs(fuse)]
 fn the_list_of_0_5_0_is_reported_until_a_run_takes_it_to_the_volume() {
     let site = Site::new("legacy");

@@ -91,6 +91,19 @@ fn low_space_reaches_a_hook_while_another_one_hangs() {
     });
 }
 
+/// Only `lunfs hooks` showed that no alarm was delivered.
+#[test_needs(fuse)]
+fn status_shows_a_hook_while_it_fails() {
+    with_group(|fixture| {
+        install("mail", 0o755, "test -e mended");
+        let _a = fixture.mount("a");
+        assert_eq!(hooks(fixture, "hooks test").0, 1);
+        wait_until("the problem", || lunfs_harness::problems(fixture, "a") == ["hook_failing"]);
+        fs::write(fixture.0.join("mended"), "").unwrap();
+        wait_until("its end", || lunfs_harness::problems(fixture, "a").is_empty());
+    });
+}
+
 #[test_needs(fuse)]
 fn a_slow_hook_is_killed_and_an_unsafe_one_is_ignored() {
     with_group(|fixture| {

@@ -3,6 +3,7 @@
 
 use crate::names::names;
 use crate::record;
+use crate::watchlist::{Routine, Subject};
 
 /// The file with a list of [`Finding`].
 pub const FINDINGS: &str = "/var/lib/lunfs/backup-findings.json";
@@ -22,6 +23,8 @@ names! {
         PinUnused = "pin_unused",
         /// A backup is damaged, and no later one has replaced it.
         Damaged = "backup_damaged",
+        /// The repository of an expected backup cannot be opened, or has no backup of that name.
+        Lost = "backup_lost",
         /// Old backups were not removed.
         RetentionFailed = "retention_failed",
         /// A guest may have stayed frozen or paused after its snapshot.
@@ -34,7 +37,7 @@ record! {
     pub struct Finding {
         /// Its kind, which is also a code of `lunfs status`.
         pub code: Code,
-        /// The ID of the repository; empty if it concerns all.
+        /// The ID of the repository; empty if it concerns all. For `backup_lost`, its location.
         pub repository: String,
         /// The backup, disk, pin or mount.
         pub name: String,
@@ -51,6 +54,13 @@ record! {
 }
 
 impl Finding {
+    /// Whether this loss is that of an expected backup. One without a name is that of them all.
+    pub fn concerns(&self, expected: &Subject) -> bool {
+        expected.kind == Routine::Backup
+            && expected.target == self.repository
+            && (self.name.is_empty() || self.name == expected.name)
+    }
+
     /// Whether data is lost or about to be, or a guest is out of service.
     pub fn is_critical(&self) -> bool {
         matches!(self.code, Code::Unreadable | Code::PinLost | Code::GuestHeld)

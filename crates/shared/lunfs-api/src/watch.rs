@@ -85,6 +85,8 @@ pub struct Status {
     pub jobs_ended: Option<Vec<JobCount>>,
     /// Events in the hook queues of this machine.
     pub hook_events_pending: Option<u64>,
+    /// The hooks of this machine that have failed at an event, and still owe it.
+    pub failing_hooks: Vec<String>,
     /// The named locks that the guard keeps on this mount.
     pub holds: Vec<crate::ha::Hold>,
     /// The state of HA, if an agent has run on this mount.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lunfs_api::backup::{Code, Finding};
 use lunfs_api::record::Record as _;
+use lunfs_api::watchlist::{Expectation, Routine};
 use lunfs_health::Level::{Critical, Unknown, Warning};
 use lunfs_health::{
     Diagnosis, Disagreements, Facts, Level, Local, LunPath, Machine, Observation, ProblemRow,
@@ -343,6 +344,7 @@ fn faults_of_data() -> Vec<Fault<Observation>> {
             "lock_frozen",
             "l ",
         ),
+        (watched("failing_hooks", json!(["mail"])), Warning, "hook_failing", "mail"),
         (with_facts(|facts| facts.rejoined = Some(Duration::ZERO)), Warning, "rejoined", "0 min"),
     ]
 }
@@ -364,9 +366,14 @@ fn faults_of_the_machine() -> Vec<Fault<Machine>> {
     };
     let findings = Code::NAMES.iter().map(|code| {
         let (what, advice) = ("lost".into(), "look".into());
-        let finding = Finding { code: (*code).into(), what, advice, ..Finding::default() };
+        let finding =
+            Finding { code: (*code).into(), what, advice, due_ms: u64::MAX, ..Finding::default() };
         let level = if finding.is_critical() { Critical } else { Warning };
-        (with(Local { findings: vec![finding], ..Local::default() }), level, *code, "lost look")
+        let mut backup =
+            Expectation { last_good_ms: 1, age_max_ms: u64::MAX, ..Expectation::default() };
+        backup.subject.kind = Routine::Backup;
+        let local = Local { findings: vec![finding], expected: vec![backup], ..Local::default() };
+        (with(local), level, *code, "lost look")
     });
     let others = [
         (Machine::default(), Unknown, "no_mounts", "no lunfs volume"),

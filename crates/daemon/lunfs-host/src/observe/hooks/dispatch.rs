@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
-use std::sync::{OnceLock, mpsc};
+use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use lunfs_api::event::{self, Event, TakeoverEvent};
@@ -26,7 +26,7 @@ const BACKLOG_MAX: usize = 1024;
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// The interval at which the thread looks at the queues: while one has events, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(500);
-const IDLE_TICK: Duration = Duration::from_secs(10);
+const IDLE_TICK: Duration = Duration::from_secs(2);
 /// How long a takeover without an outcome is held back.
 const HOLD_MAX: Duration = Duration::from_secs(300);
 
@@ -39,6 +39,7 @@ enum Message {
 
 static MESSAGES: OnceLock<SyncSender<Message>> = OnceLock::new();
 static PENDING: AtomicU64 = AtomicU64::new(0);
+static FAILING: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Starts the thread of this process. Earlier events reach no hook.
 pub fn start(origin: Origin) -> io::Result<()> {
@@ -67,6 +68,11 @@ pub fn finish(timeout: Duration) {
 /// The events that hooks have not completed yet, as last counted.
 pub(crate) fn pending() -> u64 {
     PENDING.load(Ordering::Relaxed)
+}
+
+/// The names of the hooks that owe an event which they have failed at, as last seen.
+pub(crate) fn failing() -> Vec<String> {
+    FAILING.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 struct Dispatcher {
@@ -118,10 +124,21 @@ impl Dispatcher {
             self.takeovers.retain(|_, takeover| takeover.began.elapsed() < HOLD_MAX);
             let pending = self.backlog.len() + self.start_runners(&hooks);
             PENDING.store(pending as u64, Ordering::Relaxed);
+            let failing = self.failing(&hooks);
+            *FAILING.lock().unwrap_or_else(PoisonError::into_inner) = failing;
             drop(flushed);
             let is_busy = pending > 0 || self.runners.values().any(|it| it.child.is_some());
             message = messages.recv_timeout(if is_busy { BUSY_TICK } else { IDLE_TICK }).ok();
         }
+    }
+
+    /// A hook whose queue cannot be written or read gets no event either.
+    fn failing(&self, hooks: &[Hook]) -> Vec<String> {
+        let is_failing = |Hook { queue, .. }: &&Hook| match queue.ids() {
+            Ok(ids) => !self.backlog.is_empty() || !ids.is_empty() && queue.failure().is_some(),
+            Err(_) => true,
+        };
+        hooks.iter().filter(is_failing).map(|hook| hook.name.clone()).collect()
     }
 
     fn accept(&mut self, hooks: &[Hook], event: &Event, message: String) {

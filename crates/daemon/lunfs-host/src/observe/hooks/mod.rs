@@ -32,8 +32,8 @@ use lunfs_sys::text::hex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+pub(crate) use self::dispatch::{failing, offer, pending};
 pub use self::dispatch::{finish, start};
-pub(crate) use self::dispatch::{offer, pending};
 pub use self::queue::Queue;
 pub use self::run::run;
 

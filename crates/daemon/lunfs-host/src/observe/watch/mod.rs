@@ -287,6 +287,7 @@ impl Watch {
             io: latency::histograms(),
             io_now: self.history.borrow().latest(now_ms()),
             hook_events_pending: Some(hooks::pending()),
+            failing_hooks: hooks::failing(),
             ..Status::default()
         }
     }
