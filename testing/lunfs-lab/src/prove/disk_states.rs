@@ -132,7 +132,7 @@ fn enter(machine: &Machine, condition: &str) -> Result<()> {
         other => other,
     };
     let query = format!("sleep 0.1; lunfs disk info {disk}* --json | grep '\"name\":\"{shown}\"'");
-    wait_until(condition, || Ok(machine.run(&query).is_ok()))
+    wait_until(condition, || Ok(machine.run(&query).is_ok())).map(drop)
 }
 
 fn check_listing(machine: &Machine) -> Result<()> {
