@@ -118,10 +118,12 @@ const CLI: Layers =
 
 const BACKUP: Layers = &[
     &["daemons", "env_file", "manifest", "paths"],
-    &["variables", "vm_files", "monitor"],
+    &["variables", "vm_files"],
     &["source"],
     &["spellings", "subjects"],
-    &["chunks", "settings", "catalogue", "placement"],
+    &["chunks", "catalogue", "placement"],
+    &["monitor"],
+    &["settings"],
     &["new_vm"],
     &["pin", "damage"],
     &["watch"],

@@ -5,10 +5,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | `daemons`, `env_file`, `manifest`, `paths` | restarts; shell syntax; contents; names |
-//! | `variables`, `vm_files`, `monitor` | repositories; what is kept of a VM; findings |
+//! | `variables`, `vm_files` | repositories; what is kept of a VM |
 //! | `source` | the disks of a backup, and their snapshot |
 //! | `spellings`, `subjects` | the series of one disk in a pool; what a run works on |
-//! | `chunks`, `settings`, `catalogue`, `placement` | what is read; options; backups; new paths |
+//! | `chunks`, `catalogue`, `placement` | what is read; backups; new paths |
+//! | `monitor` | the findings for `status` |
+//! | `settings` | the options of all commands |
 //! | `new_vm` | a restored VM of Proxmox VE |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |

@@ -56,7 +56,7 @@ macro_rules! refusal {
 #[macro_export]
 macro_rules! refuse {
     ($($refusal:tt)+) => {
-        return Err($crate::refusal!($($refusal)+))
+        return Err($crate::failure::refusal!($($refusal)+))
     };
 }
 
@@ -65,7 +65,7 @@ macro_rules! refuse {
 macro_rules! require {
     ($condition:expr, $($refusal:tt)+) => {
         if !$condition {
-            $crate::refuse!($($refusal)+);
+            $crate::failure::refuse!($($refusal)+);
         }
     };
 }

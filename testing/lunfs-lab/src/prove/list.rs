@@ -403,7 +403,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "disk-states",
-        about: "each state of a disk passes libvirt's pool, the plugin's listing and a drain's plan",
+        about: "each state of a disk passes libvirt's pool, the plugin's listing and a drain",
         plan: Plan::takes(2),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Qemu],
         run: disk_states::run,
