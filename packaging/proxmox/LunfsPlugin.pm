@@ -547,24 +547,18 @@ my sub is_common {
     return $vtype ne 'images' || $is_base;
 }
 
-my sub loop_devices_of {
-    my @list = ('losetup', '--noheadings', '--output', 'NAME', '--associated', $_[0]);
-    return run_or_die(@list) =~ m!^(/dev/loop\d+)!mg;
-}
-
-# A loop device in use is detached at its last close.
+# Removes the loop devices of a file and of its export. One that is in use ends at its last close:
+# returns the file that has such a device, if any.
 my sub detach_loop_devices {
-    for my $device (loop_devices_of($_[0])) {
-        my (undef, $error) = run('losetup', '--detach', $device);
-        # It may just have ended by itself.
-        warn $error if $error && any { $_ eq $device } loop_devices_of($_[0]);
-    }
+    return lunfs_json('detach', '--loop', $_[0])->{remaining}[0]{path};
 }
 
 # File exports
 
-# Proxmox VE takes a killed QEMU for stopped while that still frees its memory.
-my sub names_exiting_process {
+# Proxmox VE takes a killed QEMU for stopped while that still frees its memory, and a container while
+# the last writes of its loop device are flushed.
+my sub names_leaving_guest {
+    return !-e "/sys/block/$1/loop" if $_[0] =~ m!the loop device /dev/(loop\d+) on this host!;
     my ($pid) = $_[0] =~ /the VM of process (\d+) \(/ or return 0;
     return !readlink("/proc/$pid/exe");
 }
@@ -590,7 +584,7 @@ my sub attach {
     my $attached;
     retry_while_busy(sub {
         return undef if $attached = eval { lunfs_json('attach', $name, @options) };
-        return names_exiting_process($@) ? $@ : die $@;
+        return names_leaving_guest($@) ? $@ : die $@;
     });
     warn "'$volname' is attached through the mount: $attached->{warning}\n" if $attached->{warning};
     $path = $attached->{path} =~ /^\Q$EXPORTS/ ? "$EXPORTS$name" : file_of($class, $scfg, $volname);
@@ -602,9 +596,7 @@ my sub is_exported { return (mount_of("$EXPORTS$_[0]"))[0] eq 'fuse.lunfs-file' 
 # Ends this node's loop devices and export of a file. Dies while a guest has the export open.
 my sub end_export {
     my ($name, $path) = @_;
-    if ($path && -e $path) {
-        detach_loop_devices($_) for $path, is_exported($name) ? "$EXPORTS$name" : ();
-    }
+    detach_loop_devices($name) if $path && -e $path;
     retry_while_busy(sub {
         return undef if !is_exported($name);
         my (undef, $error) = run('lunfs', 'unexport', "$EXPORTS$name");
@@ -1221,11 +1213,10 @@ my sub attach_container {
     my ($class, $scfg, $volname, $file) = @_;
     my ($mount_point, $root) = (arguments_of('__mountpoint_mount') // [])->@*;
     my $name = name_of($scfg, $volname);
-    my @export = is_exported($name) ? "$EXPORTS$name" : ();
-    # One that was never mounted would keep e2fsck out.
-    detach_loop_devices($_) for $mount_point ? () : @export;
-    my $attached = first { my @devices = loop_devices_of($_) } @export, $file;
-    return $attached // $file if $attached || !$root || !($scfg->{'lunfs-export'} // 1);
+    if (!$root || !($scfg->{'lunfs-export'} // 1)) {
+        # A device that was never mounted would keep e2fsck out.
+        return (detach_loop_devices($name) // '') =~ /^\Q$EXPORTS/ ? "$EXPORTS$name" : $file;
+    }
     my @read_only = $mount_point->{ro} || is_common($class, $volname) ? '--read-only' : ();
     return attach($class, $scfg, $volname, 'raw', '--loop', @read_only)->{path};
 }
@@ -1243,7 +1234,8 @@ sub map_volume {
 sub unmap_volume {
     my ($class, $storeid, $scfg, $volname, $snap) = @_;
     my $path = eval { file_of($class, $scfg, $volname) };
-    detach_loop_devices($path) if !$snap && $path && is_mounted($path) && -e $path;
+    detach_loop_devices(name_of($scfg, $volname))
+        if !$snap && $path && is_mounted($path) && -e $path;
     return 1;
 }
 

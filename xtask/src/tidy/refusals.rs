@@ -5,8 +5,6 @@ use super::{File, Finding};
 const MACROS: [&str; 3] = ["anyhow!(", "bail!(", "ensure!("];
 /// These crates lie below `lunfs-client`, and know no daemon.
 const BELOW: [&str; 5] = ["image", "restic", "terminal", "vmfs", "vmware"];
-/// Parts of the paths of files that still have such errors. Never add one.
-const UNCONVERTED: [&str; 3] = ["lunfs-vm/src/attach/", "commands/attach.rs", "loop_holder.rs"];
 
 /// Finds errors that are made from text alone.
 pub fn check(files: &[File]) -> Vec<Finding> {
@@ -22,8 +20,7 @@ fn is_client(file: &File) -> bool {
         Some(rest) => !BELOW.contains(&rest.split('/').next().unwrap_or_default()),
         None => file.path.starts_with("crates/lunfs/"),
     };
-    let is_exempt = UNCONVERTED.iter().chain(&["tests"]).any(|part| file.path.contains(part));
-    is_of_crate && file.is_rust() && !is_exempt
+    is_of_crate && file.is_rust() && !file.path.contains("tests")
 }
 
 fn lines_without_kind(file: &File) -> impl Iterator<Item = usize> {

@@ -74,7 +74,7 @@ pub use {refusal, refuse, require};
 
 /// The refusal by a part of the state of the disk at `path`.
 pub fn refused_by(fact: &Fact, path: &str) -> anyhow::Error {
-    let (cause, remedy) = (fact.describe(|_| None), fact.condition.remedy(path));
+    let (cause, remedy) = (fact.describe(|_| None), fact.remedy(path));
     let kind = match fact.condition.kind() {
         Kind::NotFound => ErrorKind::NotFound,
         Kind::Invalid => ErrorKind::Invalid,

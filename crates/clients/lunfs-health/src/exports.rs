@@ -98,6 +98,14 @@ fn of_state(export: &Export) -> Option<Problem> {
             "would not survive a crash or restart of its daemon",
             "the log says why no keeper starts; the daemon keeps trying".into(),
         ),
+        ExportState::ClientGone => (
+            Level::Warning,
+            "export_client_gone",
+            "has a loop device that would not survive a crash or restart of its daemon",
+            "unmount the device, remove it with `lunfs detach FILE`, and make a new one with \
+             `lunfs attach FILE --loop`"
+                .into(),
+        ),
         ExportState::Unknown | ExportState::Other(_) => (
             Level::Unknown,
             "export_unchecked",

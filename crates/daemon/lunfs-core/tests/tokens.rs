@@ -3,13 +3,14 @@
 use std::rc::Rc;
 
 use lunfs_core::env::Env;
-use lunfs_core::export::{Handles, handle_id};
+use lunfs_core::export::{Handles, TableStore as _, handle_id};
+use lunfs_core::range_lock::ClosedOwner;
 use lunfs_core::token::Occasion::{self, Incoming, Running, Start};
 use lunfs_core::{Access, Fallocate, FileId, Kind, SetAttr, Volume};
 use lunfs_rules::disk_state::Condition;
 
 use crate::handles::Store;
-use crate::migration::{SOURCE, on_a_disk, write};
+use crate::migration::{SOURCE, TARGET, on_a_disk, write};
 use crate::support::disks::resize;
 use crate::support::exports::{Export, machine};
 use crate::support::{file, mount, served, sleep};
@@ -234,4 +235,43 @@ fn a_token_outlives_its_daemon_unless_the_vm_was_started_again() {
             .await;
         });
     }
+}
+
+#[test]
+fn a_token_passes_with_its_handle_and_outlives_the_daemon_there() {
+    on_both_kinds(async |env, a, _, id| {
+        let on = machine(1);
+        let store = Store::default();
+        let handle = handle_id(1);
+        let heir = TARGET.unwrap();
+        let pid_of_vm = async || {
+            let refused = a.file_locks.announce_vm(id, Start, false).await.unwrap_err();
+            u64::from(refused.refusal.unwrap().user.unwrap().pid)
+        };
+        daemon(env, async |c| {
+            let export = Export::new(c, &on, id, false).await;
+            c.file_locks.announce_vm(id, Start, false).await.unwrap();
+            let handles = Handles { file: &export.file, store: &store };
+            handles.open(handle, SOURCE, Access::Write).await.unwrap();
+            handles.open(handle_id(2), SOURCE, Access::Read).await.unwrap();
+            assert_eq!(handles.pass(handle, heir).await.unwrap_err().kind, Kind::Invalid);
+            handles.close(ClosedOwner::Handle(handle_id(2))).await.unwrap();
+            handles.prepare_write(handle).await.unwrap();
+            handles.pass(handle, heir).await.unwrap();
+            assert_eq!(store.table().borrow().writers, [], "the process has given the disk up");
+            assert_eq!(pid_of_vm().await, heir.pid);
+            export
+        })
+        .await;
+        daemon(env, async |c| {
+            let export = Export::new(c, &on, id, false).await;
+            let handles = Handles { file: &export.file, store: &store.next() };
+            handles.resume().await.unwrap();
+            assert_eq!(handles.client_of(handle), Ok(TARGET));
+            assert_eq!(pid_of_vm().await, heir.pid);
+            handles.prepare_write(handle).await.unwrap();
+            export
+        })
+        .await;
+    });
 }

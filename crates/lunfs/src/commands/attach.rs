@@ -6,31 +6,30 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::record;
-use lunfs_api::request::{self, Occasion};
-use lunfs_client::location;
-use lunfs_paths::resolve;
+use lunfs_api::request::Occasion;
+use lunfs_client::failure::require;
+use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_vm::attach::attachment::Content;
+use lunfs_vm::attach::loop_device::{FoundDevice, LoopRequest};
 use lunfs_vm::attach::{self, AttachRequest, Attached};
-
-use super::loop_holder;
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]
 pub struct Attach {
     /// A disk or a plain file on a mounted volume, or in a pool
     path: PathBuf,
-    /// What it holds
-    #[arg(long, value_enum, default_value = "raw")]
-    format: Format,
+    /// What it holds [default: raw]
+    #[arg(long, value_enum)]
+    format: Option<Format>,
     /// Announce a VM that takes no image locks: only the next process that opens the file writes it
     #[arg(long, value_enum, value_name = "OCCASION")]
     vm: Option<Vm>,
     /// Give the VM the file on the mount
     #[arg(long)]
     no_export: bool,
-    /// Put a loop device on the export, which survives the daemon like a VM, and print that. Once
-    /// it is mounted, or after two minutes, it ends with its last user
+    /// Print the file's loop device, or put one on the export, where it survives the daemon like a
+    /// VM. Once it is mounted, or after two minutes, it ends with its last user
     #[arg(long = "loop", conflicts_with = "no_export")]
     has_loop: bool,
     /// Make that loop device read-only
@@ -66,6 +65,12 @@ enum Vm {
 pub struct Detach {
     /// The file on the mount
     path: PathBuf,
+    /// Remove only its loop devices. One that is in use ends with its last user
+    #[arg(long = "loop")]
+    only_loop: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
 record! {
@@ -80,11 +85,25 @@ record! {
         /// The loop device; null without `--loop`, or without an export.
         pub device: Option<String>,
     }
+
+    /// The output of `detach --json`.
+    pub struct Detached {
+        /// The loop devices that are in use, and end with their last user.
+        pub remaining: Vec<RemainingDevice>,
+    }
+
+    /// A loop device.
+    pub struct RemainingDevice {
+        /// Its path.
+        pub device: String,
+        /// Its file: a file export, or the file on the mount.
+        pub path: String,
+    }
 }
 
 /// Prints the path for the VM. Only a refused VM is a failure.
 pub fn attach(options: &Attach) -> Result<ExitCode> {
-    let content = match options.format {
+    let content = match options.format.unwrap_or(Format::Raw) {
         Format::Raw => Content::Raw,
         Format::Qcow2 => Content::Qcow2,
         Format::Tpm => Content::Tpm,
@@ -94,15 +113,21 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         Vm::Incoming => Occasion::Incoming,
         Vm::Running => Occasion::Running,
     });
+    require!(
+        !options.has_loop || content != Content::Qcow2,
+        Invalid,
+        "a loop device would show the bytes of the qcow2 file, not the disk in it; nothing was \
+         done. `lunfs disk create NEW --from IMAGE` makes a disk of it"
+    );
+    let wanted =
+        LoopRequest { is_read_only: options.read_only, is_probed: options.format.is_none() };
     let request =
         AttachRequest { path: &options.path, content, occasion, exports: !options.no_export };
-    let Attached { path, warning, is_announced } = attach::attach(&request)?;
-    let device = (options.has_loop && warning.is_none()).then(|| {
-        let mount = resolve::trusted_file(&resolve::real(&options.path)?)?.mount;
-        let daemon = location::call(&mount, request::Info)?.mount.pid;
-        loop_holder::start(&path, options.read_only, daemon)
-    });
-    let device = device.transpose()?;
+    let Attached { path, warning, is_announced, device } = match options.has_loop {
+        true => attach::loop_device::attach(&request, wanted)?,
+        false => attach::attach(&request)?,
+    };
+    let device = device.map(|device| encode(device.node()));
     if options.json {
         out::json(Output { path, warning, announced: is_announced, device });
         return Ok(ExitCode::SUCCESS);
@@ -116,6 +141,20 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
 }
 
 /// Undoes `attach`.
-pub fn detach(Detach { path }: &Detach) -> Result<ExitCode> {
-    attach::detach(path).map(|()| ExitCode::SUCCESS)
+pub fn detach(Detach { path, only_loop, json }: &Detach) -> Result<ExitCode> {
+    let remaining =
+        if *only_loop { attach::loop_device::detach(path)? } else { attach::detach(path)? };
+    let describe = |FoundDevice { device, file }| RemainingDevice {
+        device: encode(device.node()),
+        path: encode(file),
+    };
+    let remaining = Vec::from_iter(remaining.into_iter().map(describe));
+    if *json {
+        out::json(Detached { remaining });
+        return Ok(ExitCode::SUCCESS);
+    }
+    for RemainingDevice { device, .. } in remaining {
+        errln!("{device} is in use, and ends with its last user");
+    }
+    Ok(ExitCode::SUCCESS)
 }

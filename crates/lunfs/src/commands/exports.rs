@@ -91,13 +91,14 @@ fn with_mount_point(mount: &Mount, exports: Vec<Export>) -> Vec<Served> {
 }
 
 fn print(served: &Served) {
-    let Export { protocol, clients, socket, read_only, state, .. } = &served.export;
+    let Export { protocol, clients, socket, read_only, state, loop_device, .. } = &served.export;
     let access = if *read_only { "read-only" } else { "read-write" };
     let state = state.as_ref().filter(|state| **state != ExportState::Ok);
     let state = state.map(|state| format!(" ({})", state.as_str().replace('_', " ")));
     let state = state.unwrap_or_default();
     let file = served.file().unwrap_or("(hidden)".into());
-    outln!("{protocol:14} {access:10} {clients:>7}  {socket:40} {file}{state}");
+    let device = loop_device.as_ref().map(|device| format!(" as {device}")).unwrap_or_default();
+    outln!("{protocol:14} {access:10} {clients:>7}  {socket:40} {file}{device}{state}");
 }
 
 impl Served {

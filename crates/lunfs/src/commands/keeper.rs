@@ -5,16 +5,29 @@ use std::os::fd::AsFd as _;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
+use clap::Args;
 use lunfs_client::runtime;
+use lunfs_host::export::{run_errand, run_keeper};
 
 use crate::commands::mount::succession;
 use crate::systemd;
 
+/// Command-line arguments.
+#[derive(Args)]
+pub struct Options {
+    /// Only make this change to a loop device
+    errand: Option<String>,
+}
+
 /// Returns when it has neither a daemon nor an export.
-pub fn run() -> Result<ExitCode> {
+pub fn run(options: &Options) -> Result<ExitCode> {
+    if let Some(errand) = &options.errand {
+        run_errand(errand).context("cannot change the loop device")?;
+        return Ok(ExitCode::SUCCESS);
+    }
     // `pkill -HUP lunfs` is meant for the logs of daemons.
     runtime::on_reload(|| ())?;
-    lunfs_host::export::run_keeper(io::stdin().as_fd()).context("only a daemon starts a keeper")?;
+    run_keeper(io::stdin().as_fd(), command).context("only a daemon starts a keeper")?;
     Ok(ExitCode::SUCCESS)
 }
 

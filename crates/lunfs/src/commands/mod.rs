@@ -29,7 +29,6 @@ mod keeper;
 mod libvirt;
 mod lock;
 mod locks;
-mod loop_holder;
 mod metrics;
 pub mod mount;
 mod pool;
@@ -191,10 +190,7 @@ enum Command {
     Daemon(daemon::Options),
     /// Keep file exports open between two daemons; started by a daemon
     #[command(hide = true)]
-    Keeper,
-    /// Stay the client of a file export while its loop device exists; started by `lunfs attach`
-    #[command(hide = true)]
-    LoopHolder(loop_holder::Options),
+    Keeper(keeper::Options),
     /// Run the mount of a systemd service; started by `mount.lunfs`
     #[command(hide = true)]
     Service(systemd::service::Options),
@@ -294,8 +290,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Schema(options) => schema::run(&options),
         Command::Demo(options) => demo::run(&options),
         Command::Daemon(options) => daemon::run(&options),
-        Command::Keeper => keeper::run(),
-        Command::LoopHolder(options) => loop_holder::run(&options),
+        Command::Keeper(options) => keeper::run(&options),
         Command::Service(options) => systemd::service::run(&options),
         Command::StartWaiting(options) => start_waiting::run(&options),
         Command::WatchShutdown(options) => watch_shutdown::run(&options),

@@ -101,6 +101,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     ui::Output,
     unexport::Output,
     attach::Output,
+    attach::Detached,
     unmount::Output,
 ];
 
@@ -277,7 +278,6 @@ mod tests {
     const WITHOUT_JSON: &[(&str, &str)] = &[
         ("backup", "its subcommands have it"),
         ("daemon", "hidden; it runs as long as its mount, and its log is JSON"),
-        ("detach", "it prints nothing"),
         ("generate", "hidden; it writes files for the package"),
         ("guard", "hidden; it runs as long as its locks, and its log is JSON"),
         ("ha agent", "it runs as a service, and its log is JSON"),
@@ -287,7 +287,6 @@ mod tests {
         ("reaper", "hidden; the output is that of its command"),
         ("lock", "the output is that of its command"),
         ("keeper", "hidden; it prints nothing"),
-        ("loop-holder", "hidden; it prints a device for `lunfs attach`"),
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
         ("start-waiting", "hidden; its output is for the journal"),

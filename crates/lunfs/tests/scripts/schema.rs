@@ -431,6 +431,7 @@ fn run_export_commands(all: &mut Comparison<'_>) {
         "export file a/d --at d",
         "unexport d",
         "attach a/d --no-export",
+        "detach a/d",
         "export vhost-user-blk a/d --socket d",
         "exports",
         "export list",

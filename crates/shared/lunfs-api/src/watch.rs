@@ -264,17 +264,26 @@ pub struct Export {
     pub anchored: bool,
     /// Connected clients.
     pub clients: u64,
+    /// The loop device among them.
+    #[serde(default)]
+    pub loop_device: Option<String>,
     /// Their requests.
     pub io: Vec<reply::ExportIo>,
 }
 
 impl From<reply::Export> for Export {
     fn from(export: reply::Export) -> Export {
-        let reply::Export {
-            protocol, socket, path, file, read_only, anchored, clients, io, ..
-        } = export;
-        let (anchored, io) = (anchored == Some(true), io.unwrap_or_default());
-        Export { protocol, socket, path, file, read_only, anchored, clients, io }
+        Export {
+            protocol: export.protocol,
+            socket: export.socket,
+            path: export.path,
+            file: export.file,
+            read_only: export.read_only,
+            anchored: export.anchored == Some(true),
+            clients: export.clients,
+            loop_device: export.loop_device,
+            io: export.io.unwrap_or_default(),
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! | module | decides |
 //! |---|---|
 //! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
+//! | [`loop_client`] | which process IDs stand for loop devices |
 //! | `names` | which names all versions accept, and how they are quoted |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
@@ -24,6 +25,7 @@ pub mod image_locks;
 mod instant;
 mod kind;
 pub mod limits;
+pub mod loop_client;
 mod names;
 pub mod rejoin;
 pub mod relocation;

@@ -9,7 +9,7 @@
 //! | `clock`, `random`, `mutex`, [`timeout`] | the time; random bytes; locks; calls that may hang |
 //! | [`process`], `child`, `signals` | other processes; the signals of children, and of this one |
 //! | `guard` | cgroups, threads and the watchdog, for the guard of named locks |
-//! | [`loop_device`] | attaching a loop device, and watching its use |
+//! | [`loop_device`], [`loop_devices`] | one loop device; all those of the machine |
 //! | [`ofd`] | locks between the processes of one machine |
 //! | [`mount_table`], [`fusectl`] | the kernel's state of mounts |
 //! | [`latency`], [`waits`] | I/O histograms; what this process waits for, once that takes long |
@@ -24,6 +24,7 @@ mod guard;
 pub mod image_format;
 pub mod latency;
 pub mod loop_device;
+pub mod loop_devices;
 pub mod mount_table;
 mod mutex;
 pub mod ofd;

@@ -1,15 +1,27 @@
-//! Attaches a loop device, and watches its use.
+//! One attachment of a loop device.
+//!
+//! What only reads sysfs never blocks. Whatever opens the device may wait for its backing file, so
+//! the daemon and the keeper of an export must leave that to another process.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::loop_devices::backing_id;
 
 /// From `linux/loop.h`.
 const CLEAR_FD: libc::Ioctl = 0x4c01;
+const SET_CAPACITY: libc::Ioctl = 0x4c07;
 const CONFIGURE: libc::Ioctl = 0x4c0a;
 const GET_FREE: libc::Ioctl = 0x4c82;
 const DIRECT_IO: u32 = 16;
+/// The request by which a process passes its handle of a file export to the loop device whose
+/// number is the argument: `_IO('L', 0xf5)`, which Linux does not use. All versions share it.
+pub const PASS_HANDLE: u32 = 0x4cf5;
+const SECTOR: u64 = 512;
 /// Another process may take a free device first.
 const ATTEMPTS: u32 = 64;
 
@@ -26,16 +38,23 @@ struct Configuration {
     reserved: [u64; 8],
 }
 
-/// One attachment of a loop device.
+/// A loop device, as long as it has the file that it has now. Keepers store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedLoop {
-    /// As in `/dev`: `loop3`.
-    name: String,
-    /// The kernel counts it up when the device is detached.
-    sequence: String,
+    /// The 3 of `/dev/loop3`.
+    pub number: u32,
+    /// Its `diskseq`, which the kernel raises whenever the device is attached or detached.
+    pub sequence: u64,
 }
 
-fn sequence_of(name: &str) -> io::Result<String> {
-    fs::read_to_string(format!("/sys/block/{name}/diskseq"))
+fn attribute(device: u32, name: &str) -> io::Result<u64> {
+    let text = fs::read_to_string(format!("/sys/block/loop{device}/{name}"))?;
+    text.trim_end().parse().map_err(io::Error::other)
+}
+
+fn control(file: &File, request: libc::Ioctl, argument: u32) -> io::Result<i32> {
+    // SAFETY: none of these requests takes a pointer.
+    checked(unsafe { libc::ioctl(file.as_raw_fd(), request, libc::c_ulong::from(argument)) })
 }
 
 fn checked(result: i32) -> io::Result<i32> {
@@ -44,55 +63,98 @@ fn checked(result: i32) -> io::Result<i32> {
 
 impl AttachedLoop {
     /// Attaches a free device, which is read-only if the file is. Needs Linux 5.15.
-    pub fn attach(file: &File) -> io::Result<AttachedLoop> {
-        let control = File::open("/dev/loop-control")?;
-        // Direct I/O lets the device have several requests in flight.
-        let (file, block_size, flags) = (file.as_raw_fd(), 512, DIRECT_IO);
-        let configuration = Configuration { file, block_size, flags, ..Configuration::default() };
+    pub fn attach(file: &File, block_size: u32) -> io::Result<AttachedLoop> {
+        let devices = File::open("/dev/loop-control")?;
+        let configuration = Configuration {
+            file: file.as_raw_fd(),
+            block_size,
+            // Direct I/O lets the device have several requests in flight.
+            flags: DIRECT_IO,
+            ..Configuration::default()
+        };
         for _ in 0..ATTEMPTS {
-            // SAFETY: the request takes no argument.
-            let number = checked(unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE) })?;
-            let name = format!("loop{number}");
-            let device = File::options().read(true).write(true).open(format!("/dev/{name}"))?;
-            let device = device.as_raw_fd();
+            let number = control(&devices, GET_FREE, 0)?.cast_unsigned();
+            let node = File::options().read(true).write(true).open(format!("/dev/loop{number}"))?;
             // SAFETY: the kernel reads a `loop_config`, whose layout `configuration` has.
-            match checked(unsafe { libc::ioctl(device, CONFIGURE, &raw const configuration) }) {
+            match checked(unsafe { libc::ioctl(node.as_raw_fd(), CONFIGURE, &configuration) }) {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
                 Err(error) => return Err(error),
-                Ok(_) => return Ok(AttachedLoop { sequence: sequence_of(&name)?, name }),
+                Ok(_) => return AttachedLoop::current(number),
             }
         }
         Err(io::ErrorKind::ResourceBusy.into())
     }
 
-    /// Its path.
-    pub fn node(&self) -> PathBuf {
-        Path::new("/dev").join(&self.name)
+    /// The attachment that the device with this number has now. `NotFound` if it has none.
+    pub fn current(number: u32) -> io::Result<AttachedLoop> {
+        let sequence = attribute(number, "diskseq")?;
+        attribute(number, "loop/offset").map(|_| AttachedLoop { number, sequence })
     }
 
-    /// Whether the device still has this file.
-    pub fn is_attached(&self) -> io::Result<bool> {
-        match sequence_of(&self.name) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            sequence => Ok(sequence? == self.sequence),
+    /// Makes it the client of the file export that it has as `file`, in place of this process.
+    pub fn take_handle(self, file: &File) -> io::Result<()> {
+        control(file, PASS_HANDLE.into(), self.number).map(drop)
+    }
+
+    /// Its path.
+    pub fn node(self) -> PathBuf {
+        format!("/dev/loop{}", self.number).into()
+    }
+
+    /// Whether the device is known to have given its file up.
+    pub fn has_ended(self) -> bool {
+        match attribute(self.number, "diskseq") {
+            Ok(sequence) => sequence != self.sequence,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
         }
     }
 
     /// Whether a file system that shows its devices in sysfs has mounted it, as ext4 and XFS do.
-    pub fn is_mounted(&self) -> bool {
+    pub fn is_mounted(self) -> bool {
         let mut types = fs::read_dir("/sys/fs").into_iter().flatten().flatten();
-        types.any(|kind| kind.path().join(&self.name).exists())
+        types.any(|kind| kind.path().join(format!("loop{}", self.number)).exists())
+    }
+
+    /// Whether it refuses writes.
+    pub fn is_read_only(self) -> io::Result<bool> {
+        Ok(attribute(self.number, "ro")? != 0)
+    }
+
+    /// Whether it was attached without an offset and a limit.
+    pub fn has_whole_file(self) -> io::Result<bool> {
+        Ok(attribute(self.number, "loop/offset")? == 0
+            && attribute(self.number, "loop/sizelimit")? == 0)
+    }
+
+    /// Whether the kernel detaches it at its last close.
+    pub fn ends_when_unused(self) -> io::Result<bool> {
+        Ok(attribute(self.number, "loop/autoclear")? != 0)
+    }
+
+    /// Whether it lacks a sector of a file with this size.
+    pub fn is_shorter_than(self, bytes: u64) -> io::Result<bool> {
+        Ok(attribute(self.number, "size")? < bytes / SECTOR)
     }
 
     /// Lets the kernel detach it as soon as nobody has it open.
-    pub fn detach_when_unused(&self) -> io::Result<()> {
-        // While it is open, no other file can take its place.
-        let device = File::open(self.node())?;
-        if self.is_attached()? {
-            // SAFETY: the request takes no argument.
-            checked(unsafe { libc::ioctl(device.as_raw_fd(), CLEAR_FD) })?;
-        }
-        Ok(())
+    pub fn detach_when_unused(self) -> io::Result<()> {
+        self.with_node(|node| control(node, CLEAR_FD, 0).map(drop))
+    }
+
+    /// Gives it the current size of its file.
+    pub fn grow(self) -> io::Result<()> {
+        // Older kernels take the size from their cache, which the first request fills.
+        self.with_node(|node| backing_id(node).and(control(node, SET_CAPACITY, 0)).map(drop))
+    }
+
+    /// Does nothing if the attachment has ended. While the node is open, no other takes its place.
+    fn with_node(self, change: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+        let is_ending = |error: &io::Error| error.raw_os_error() == Some(libc::ENXIO);
+        let changed = File::open(self.node())
+            .and_then(|node| if self.has_ended() { Ok(()) } else { change(&node) });
+        changed.or_else(
+            |error| if is_ending(&error) || self.has_ended() { Ok(()) } else { Err(error) },
+        )
     }
 }
 

@@ -12,8 +12,9 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, bail, ensure};
+use anyhow::{Context, Error, Result};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::{refuse, require};
 use lunfs_mover::plan::digest;
 use lunfs_paths::{finish, resolve};
 use lunfs_sys::run::export_names::{change_name, create_directories};
@@ -86,13 +87,13 @@ impl Attachment {
                 return result;
             }
         }
-        bail!("{} keeps moving; try again", self.disk)
+        refuse!(Busy, "{} keeps moving; try again", self.disk)
     }
 
     /// Makes `path` lead to the file `real`.
     fn start_at(&self, path: &Path, real: &Path) -> Result<()> {
         resolve::trusted_file(real)?;
-        ensure!(real.is_file(), "{} is not a regular file", self.disk);
+        require!(real.is_file(), Invalid, "{} is not a regular file", self.disk);
         let _lock = lock(path)?;
         if is_export(path)? {
             return self.export_locked(real).or_else(|why| Err(self.unless_anchored(real, why)?));
@@ -115,8 +116,9 @@ impl Attachment {
         if !Disk::find(real).and_then(|disk| disk.is_anchored()).unwrap_or(false) {
             return Ok(failure);
         }
-        ensure!(
+        require!(
             self.is_shared,
+            Invalid,
             "{} is anchored for several VMs: add <shareable/> to it",
             self.disk
         );
@@ -139,7 +141,7 @@ impl Attachment {
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = PathBuf::from(format!("{FILE_EXPORTS}{}", self.disk));
         let leaves = path.components().any(|part| part == Component::ParentDir);
-        ensure!(!leaves, "{} contains `..`: name the disk without it", path.display());
+        require!(!leaves, Invalid, "{} contains `..`: name the disk without it", path.display());
         Ok(path)
     }
 
@@ -182,15 +184,16 @@ impl Attachment {
 
 fn link(path: &Path, real: &Path) -> Result<()> {
     // An export whose command timed out may have started nevertheless.
-    ensure!(!is_export(path)?, "it is an export");
+    require!(!is_export(path)?, Exists, "it is an export");
     Ok(change_name(path, || symlink(real, path))?)
 }
 
 /// libvirt creates the overlay of an external snapshot beside its disk, unless it is given a path.
 fn ensure_no_image(path: &Path) -> Result<()> {
     let is_image = fs::symlink_metadata(path).is_ok_and(|file| file.is_file() && file.len() > 0);
-    ensure!(
+    require!(
         !is_image || is_export(path)?,
+        Exists,
         "{} is a file in memory, and a reboot deletes it: move it to the volume, and name it there \
          in the domain",
         path.display()
@@ -215,12 +218,17 @@ fn touch(link: &Path) -> Result<()> {
 fn lock(path: &Path) -> Result<fs::File> {
     create_directories(path)
         .with_context(|| format!("cannot create the directory of {}", path.display()))?;
+    lock_named(&digest(&path.to_string_lossy())[..2])
+}
+
+/// Takes a lock that the commands of this machine share.
+pub(super) fn lock_named(name: &str) -> Result<fs::File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(LOCKS)?;
-    let file = fs::File::create(Path::new(LOCKS).join(&digest(&path.to_string_lossy())[..2]))?;
+    let file = fs::File::create(Path::new(LOCKS).join(name))?;
     Ok(file.lock().map(|()| file)?)
 }
 
-fn is_export(path: &Path) -> Result<bool> {
+pub(super) fn is_export(path: &Path) -> Result<bool> {
     Ok(file_exports()?.iter().any(|mount| mount.point == path))
 }
 
@@ -238,6 +246,6 @@ fn lunfs() -> Command {
 fn run(command: &mut Command) -> Result<()> {
     let output = command.output().context("cannot run lunfs")?;
     let message = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}", message.trim().trim_start_matches("lunfs: "));
+    require!(output.status.success(), Failed, "{}", message.trim().trim_start_matches("lunfs: "));
     Ok(())
 }

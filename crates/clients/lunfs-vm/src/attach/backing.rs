@@ -4,7 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
+use lunfs_client::failure::{refuse, require};
 use lunfs_mover::overlay;
 use lunfs_paths::finish;
 use lunfs_sys::FILE_EXPORTS;
@@ -31,7 +32,7 @@ pub fn chain_of(image: &str) -> Result<Vec<Backing>> {
         let above = chain.last().unwrap_or(&top);
         let found = next(above).with_context(|| format!("the backing file of {}", above.path))?;
         let Some(found) = found else { return Ok(chain) };
-        ensure!(chain.len() < DEPTH_MAX, "{image} has over {DEPTH_MAX} backing files");
+        require!(chain.len() < DEPTH_MAX, Invalid, "{image} has over {DEPTH_MAX} backing files");
         chain.push(found);
     }
 }
@@ -40,7 +41,7 @@ fn header_of(path: &Path) -> Result<Vec<u8>> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = File::options().read(true).custom_flags(flags).open(finish::usable(path)?);
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
-    ensure!(file.metadata()?.is_file(), "{} is not a regular file", path.display());
+    require!(file.metadata()?.is_file(), Invalid, "{} is not a regular file", path.display());
     overlay::header_of(&file)
 }
 
@@ -57,7 +58,10 @@ fn next(above: &Backing) -> Result<Option<Backing>> {
     let is_qcow2 = match &*format {
         "qcow2" => true,
         "raw" => false,
-        _ => bail!("its format is {format:?}; `qemu-img rebase -u -F` declares raw or qcow2"),
+        _ => refuse!(
+            Invalid,
+            "its format is {format:?}; `qemu-img rebase -u -F` declares raw or qcow2"
+        ),
     };
     let path = path.into_os_string().into_string().ok().context("its name is not UTF-8")?;
     Ok(Some(Backing { path, is_qcow2, is_below_exports }))
@@ -72,7 +76,12 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
         match part {
             Component::CurDir => {}
             Component::Normal(part) => (path, has_descended) = (path.join(part), true),
-            _ => ensure!(!has_descended && path.pop(), "{} has a needless `..`", name.display()),
+            _ => require!(
+                !has_descended && path.pop(),
+                Invalid,
+                "{} has a needless `..`",
+                name.display()
+            ),
         }
     }
     // In a pool the two may be on different members, so their names there must agree.
@@ -80,12 +89,12 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
         && let Some(inside) = lunfs_pool::tree::beside(&found.named.name.join("image"), name)
     {
         let is_same = finish::usable(&found.named.root.join(inside))? == finish::usable(&path)?;
-        ensure!(is_same, "{} leads out of a symbolic link", name.display());
+        require!(is_same, Invalid, "{} leads out of a symbolic link", name.display());
         return Ok(path);
     }
     let real = dir.join(name).canonicalize();
     let real = real.with_context(|| format!("cannot find {}", name.display()))?;
     let is_same = path.canonicalize().is_ok_and(|resolved| resolved == real);
-    ensure!(is_same, "{} leads out of a symbolic link", name.display());
+    require!(is_same, Invalid, "{} leads out of a symbolic link", name.display());
     Ok(path)
 }

@@ -4,25 +4,30 @@
 //! |---|---|
 //! | [`backing`] | the backing chain of a qcow2 image |
 //! | [`attachment`] | the export or link through which a VM opens one file |
+//! | [`loop_device`] | the loop device of a file |
 
 pub mod attachment;
 pub mod backing;
+pub mod loop_device;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_api::request::{self, Occasion};
-use lunfs_client::failure::is_reply;
+use lunfs_client::failure::{is_reply, refusal, refuse, require};
 use lunfs_client::location;
 use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::finish;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::loop_device::AttachedLoop;
 
 use self::attachment::{Attachment, Content};
+use self::loop_device::FoundDevice;
 
 /// A file that a VM is about to open.
+#[derive(Clone, Copy)]
 pub struct AttachRequest<'a> {
     /// The file on a mount, or any of its names in a pool.
     pub path: &'a Path,
@@ -42,6 +47,8 @@ pub struct Attached {
     pub warning: Option<String>,
     /// The daemon has taken the announcement, which one of 0.4.0 cannot.
     pub is_announced: bool,
+    /// The loop device, if one was asked for and the file has or got one.
+    pub device: Option<AttachedLoop>,
 }
 
 /// Announces the VM, and starts the exports. Only a refused VM is a failure.
@@ -50,7 +57,12 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
     let path = &resolve::name(path);
     let real = &finish::usable(&std::path::absolute(path)?)?;
     resolve::trusted_file(real)?;
-    ensure!(!real.is_dir(), "{} is a directory, not the file of a VM", location::shown(path));
+    require!(
+        !real.is_dir(),
+        Invalid,
+        "{} is a directory, not the file of a VM",
+        location::shown(path)
+    );
     let attachment = attachment_of(path, real, content)?;
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
@@ -58,7 +70,7 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
     let is_announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
     let export = || {
         let is_too_old = is_tpm && occasion.is_some() && !is_announced;
-        ensure!(!is_too_old, "the daemon is too old: run `lunfs restart`");
+        require!(!is_too_old, Failed, "the daemon is too old: run `lunfs restart`");
         backing?.iter().try_for_each(Attachment::start)?;
         attachment.export(real)
     };
@@ -66,27 +78,42 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
         Some(Ok(())) => (format!("{FILE_EXPORTS}{}", attachment.disk), None),
         Some(Err(why)) => {
             let has_stayed = finish::usable(Path::new(&attachment.disk))? == *real;
-            ensure!(has_stayed, "{} has just moved; try again", attachment.disk);
+            require!(has_stayed, Busy, "{} has just moved; try again", attachment.disk);
             (location::shown(real), Some(format!("{:#}", attachment.unless_anchored(real, why)?)))
         }
         None => {
-            attachment.unless_anchored(real, anyhow!("exports are turned off"))?;
+            attachment.unless_anchored(real, refusal!(Invalid, "exports are turned off"))?;
             (location::shown(real), None)
         }
     };
-    Ok(Attached { path, warning, is_announced })
+    Ok(Attached { path, warning, is_announced, device: None })
 }
 
-/// Withdraws an announcement, and ends the export. That fails while the export has clients.
-pub fn detach(path: &Path) -> Result<()> {
+/// Removes the loop devices, withdraws an announcement, and ends the export. That fails while the
+/// export has clients. Returns the devices on the mount's file that are still in use.
+pub fn detach(path: &Path) -> Result<Vec<FoundDevice>> {
+    let remaining = loop_device::detach(path)?;
     let path = &resolve::name(path);
-    // The export ends even if its name no longer leads to one file.
-    let located = resolve::locate(path).ok().flatten();
-    let real = located.as_ref().map_or(path, |located| &located.path);
+    if let Some(used) = remaining.iter().find(|found| found.file.starts_with(FILE_EXPORTS)) {
+        let node = used.device.node();
+        refuse!(
+            Busy,
+            "{} is in use through the loop device {}, which ends with its last user: unmount it",
+            location::shown(path),
+            node.display()
+        );
+    }
+    let real = &real_or_name(path);
     if real.try_exists()? {
         announce(real, None, false)?;
     }
-    attachment_of(path, real, Content::Raw)?.end().context("`lunfs unexport` has failed")
+    attachment_of(path, real, Content::Raw)?.end().context("`lunfs unexport` has failed")?;
+    Ok(remaining)
+}
+
+/// An export ends even if its name no longer leads to one file.
+fn real_or_name(name: &Path) -> PathBuf {
+    resolve::locate(name).ok().flatten().map_or_else(|| name.into(), |located| located.path)
 }
 
 fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachment> {

@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use lunfs_format::RangeLock;
+use lunfs_rules::loop_client;
 
 use super::BlockFile;
 use super::machine::Client;
@@ -176,7 +177,7 @@ pub async fn holders(
     for lock in locks {
         let process = match lock.pid {
             0 => "a process".to_owned(),
-            pid => format!("process {pid}"),
+            pid => loop_client::label(pid.into()),
         };
         let host = lock.lock_owner.host;
         let name = if host == volume.me() {

@@ -32,6 +32,11 @@ pub const TPM_EXPECTED_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Owns the marker. The numbers of exports count up from 1.
 const MARKER_OWNER: u64 = 1 << 59;
 
+fn marker_of(vm: &Vm) -> ImageUse {
+    let part = ImagePart::Marker(VM_OPEN);
+    ImageUse { export: MARKER_OWNER, pid: vm.pid.get(), writes: true, shared: false, part }
+}
+
 impl FileLocks {
     /// Draws a token for the next process that opens a file, unless that is a shared disk. Fails if
     /// it would be a second VM.
@@ -166,14 +171,25 @@ impl FileLocks {
     }
 
     async fn lock_marker(&self, file: FileId, vm: &Vm) -> Result<()> {
-        let (part, pid) = (ImagePart::Marker(VM_OPEN), vm.pid.get());
-        let marker = ImageUse { export: MARKER_OWNER, pid, writes: true, shared: false, part };
+        let marker = marker_of(vm);
         // First, so that no announcement replaces it meanwhile.
         vm.is_writer.set(true);
         vm.had_writer.set(true);
         // Its first change must compare the counters.
         self.inodes.state(file).are_writes_noted.set(false);
         self.lock_image(file, &marker).await.map(drop).inspect_err(|_| vm.is_writer.set(false))
+    }
+
+    /// Gives the token of a handle, if it has one, to the client that takes the handle over.
+    pub(crate) async fn pass_token(&self, file: FileId, handle: u64, pid: u32) -> Result<()> {
+        let vm = self.files.vm(file).filter(|vm| vm.handles.borrow().contains(&handle));
+        let Some(vm) = vm else { return Ok(()) };
+        let _changing = vm.changing.lock().await;
+        vm.pid.set(pid);
+        if vm.is_writer.get() {
+            self.lock_image(file, &marker_of(&vm)).await?;
+        }
+        Ok(())
     }
 
     /// Gives a process its token back after another daemon. Returns why it is fenced, if so.

@@ -155,6 +155,7 @@ impl Server {
         let is_resized = self.volume.disks.resize_disk_from(disk.id, from, size).await;
         let is_resized = is_resized.map_err(|e| self.with_context(path, e))?;
         self.publish(disk.id).await;
+        self.exports.grow_loop_devices(disk.id).await;
         let allocated = bytes(self.volume.files.getattr(disk.id).await.unwrap_or(disk).blocks);
         Ok(is_resized.then(|| ResizedDisk { path: path.into(), size, allocated, snapshots: None }))
     }
@@ -400,7 +401,7 @@ impl Server {
                         "`lunfs job wait {id}` waits for it, and `lunfs job cancel {id}` ends it"
                     )
                 }
-                _ => fact.condition.remedy(&shown),
+                _ => fact.remedy(&shown),
             };
             let what =
                 format!("{shown}: {}; nothing was done. {remedy}", fact.describe(process_name));

@@ -222,7 +222,11 @@ fn conditions(state: DiskState) -> Vec<reply::DiskCondition> {
     let describe = |fact: Fact| reply::DiskCondition {
         name: fact.condition.name().into(),
         text: fact.describe(process_name),
-        pid: fact.user.as_ref().map(|user| user.pid).filter(|pid| *pid > 0),
+        pid: fact
+            .user
+            .as_ref()
+            .map(|user| user.pid)
+            .filter(|pid| *pid > 0 && !fact.is_of_loop_device()),
         host: fact.user.and_then(|user| user.name),
     };
     state.facts.into_iter().filter(|it| it.condition != Condition::Ordinary).map(describe).collect()

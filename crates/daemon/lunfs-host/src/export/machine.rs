@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use lunfs_core::export::machine::{Client, LogFile, LogLayout, Machine, Open};
 use lunfs_core::{Error, Kind, Result};
-use lunfs_sys::process::process_name;
+use lunfs_rules::loop_client;
+use lunfs_sys::loop_device::AttachedLoop;
+use lunfs_sys::process::{is_exiting, process_name};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -50,11 +52,7 @@ impl Machine for HostMachine {
     }
 
     fn is_alive(&self, client: &Client) -> bool {
-        let pid = u32::try_from(client.pid).unwrap_or(0);
-        match process_start(pid) {
-            Ok(start) => start == Some(client.start),
-            Err(e) => !is_invisible(&e),
-        }
+        is_alive(client)
     }
 
     fn process_name(&self, pid: u64) -> Option<String> {
@@ -106,6 +104,37 @@ impl Machine for HostMachine {
             removed => removed,
         }
     }
+}
+
+/// Whether the process of a client still exists, or its loop device is still attached.
+pub fn is_alive(client: &Client) -> bool {
+    if let Some(device) = loop_device_of(client) {
+        return !device.has_ended();
+    }
+    match process_start(u32::try_from(client.pid).unwrap_or(0)) {
+        Ok(start) => start == Some(client.start),
+        Err(e) => !is_invisible(&e),
+    }
+}
+
+/// Whether a client is unknown, has ended or is about to.
+pub fn is_leaving(client: Option<Client>) -> bool {
+    client.is_none_or(|client| match loop_device_of(&client) {
+        Some(device) => device.has_ended(),
+        None => is_exiting(client.pid.try_into().unwrap_or(0)),
+    })
+}
+
+/// The loop device that a client is, if it is no process.
+pub fn loop_device_of(client: &Client) -> Option<AttachedLoop> {
+    Some(AttachedLoop { number: loop_client::device_of(client.pid)?, sequence: client.start })
+}
+
+/// A loop device as a client of the file export at `path`.
+pub fn client_of_loop_device(number: u32, path: &Path) -> io::Result<Client> {
+    let pid = loop_client::pid_of(number).ok_or(io::ErrorKind::NotFound)?;
+    let start = AttachedLoop::current(number)?.sequence;
+    Ok(Client { pid: pid.into(), start, socket: hash_path(path.as_os_str().as_bytes()) })
 }
 
 /// Opens and locks a log. `None` if a live daemon holds it.

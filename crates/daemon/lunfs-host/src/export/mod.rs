@@ -39,7 +39,7 @@ mod serials;
 mod sockets;
 mod vhost_user_blk;
 
-pub use keeper::{KeeperCommand, run_keeper};
+pub use keeper::{KeeperCommand, run_errand, run_keeper};
 pub(crate) use locks::{holders, image_use, lock_for_job, next_number, while_locked};
 pub(crate) use lunfs_core::export::forget_guest;
 pub use one_file::abort_file_export;

@@ -21,6 +21,7 @@ mod accept;
 mod clients;
 mod end;
 mod files;
+mod loop_device;
 mod passage;
 mod read_only;
 mod saved;
@@ -265,6 +266,7 @@ impl Exports {
             anchored: Some(export.file.upgrade().is_some_and(|file| file.is_anchored())),
             serial: export.serial.clone(),
             clients: export.clients.get() as u64,
+            loop_device: export.loop_device().map(|device| encode(device.node())),
             moved: export.counts.direct.get(),
             copied: export.counts.copied.get(),
             io: Some(export.counts.describe()),
@@ -305,7 +307,14 @@ impl Export {
     }
 
     fn busy_label(&self) -> String {
-        let (clients, label) = (self.clients_label(), self.label());
+        let label = self.label();
+        if let Some(device) = self.loop_device() {
+            let node = encode(device.node());
+            return format!(
+                "the loop device {node} on the export of {label} (lunfs detach ends it)"
+            );
+        }
+        let clients = self.clients_label();
         format!("{clients} of the export of {label} (lunfs unexport --force ends it)")
     }
 

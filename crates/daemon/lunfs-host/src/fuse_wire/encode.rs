@@ -106,6 +106,11 @@ pub fn offset(at: u64) -> Vec<u8> {
     Encoder::default().u64(at).0
 }
 
+/// The reply to an ioctl that has succeeded, and has no output.
+pub fn ioctl_done() -> Vec<u8> {
+    vec![0; 16]
+}
+
 /// The inode counts are zero: there is no separate inode limit.
 pub fn space(space: &Space) -> Vec<u8> {
     let out = Encoder::default().u64(space.total).u64(space.available_to_root).u64(space.available);

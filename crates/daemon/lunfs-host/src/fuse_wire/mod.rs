@@ -2,12 +2,13 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `request`, `encode`, `codec` | the bytes of requests and replies |
+//! | `request`, `op`, `encode`, `codec` | the bytes of requests and replies |
 //! | `channel` | the features of a connection, and writing to /dev/fuse |
 //! | `translate` | values of the core as values of FUSE |
 
 pub mod channel;
 pub mod codec;
 pub mod encode;
+mod op;
 pub mod request;
 pub mod translate;

@@ -9,58 +9,15 @@ use lunfs_core::{
     is_whole_blocks,
 };
 use lunfs_format::{LockCall, RangeMode, Timestamp};
+use lunfs_sys::loop_device::PASS_HANDLE;
 use rustix::io::Errno;
 
 use super::codec::Decoder;
+use super::op;
 use super::translate::{
     MODE_BITS, fallocate_mode, kind_of_mode, rename_mode, seek_mode, xattr_mode,
 };
 use crate::lun::Buffer;
-
-/// Opcodes.
-pub(super) mod op {
-    pub const LOOKUP: u32 = 1;
-    pub const FORGET: u32 = 2;
-    pub const GETATTR: u32 = 3;
-    pub const SETATTR: u32 = 4;
-    pub const READLINK: u32 = 5;
-    pub const SYMLINK: u32 = 6;
-    pub const MKNOD: u32 = 8;
-    pub const MKDIR: u32 = 9;
-    pub const UNLINK: u32 = 10;
-    pub const RMDIR: u32 = 11;
-    pub const RENAME: u32 = 12;
-    pub const LINK: u32 = 13;
-    pub const OPEN: u32 = 14;
-    pub const READ: u32 = 15;
-    pub const WRITE: u32 = 16;
-    pub const STATFS: u32 = 17;
-    pub const RELEASE: u32 = 18;
-    pub const FSYNC: u32 = 20;
-    pub const SETXATTR: u32 = 21;
-    pub const GETXATTR: u32 = 22;
-    pub const LISTXATTR: u32 = 23;
-    pub const REMOVEXATTR: u32 = 24;
-    pub const FLUSH: u32 = 25;
-    pub const INIT: u32 = 26;
-    pub const OPENDIR: u32 = 27;
-    pub const READDIR: u32 = 28;
-    pub const RELEASEDIR: u32 = 29;
-    pub const FSYNCDIR: u32 = 30;
-    pub const GETLK: u32 = 31;
-    pub const SETLK: u32 = 32;
-    pub const SETLKW: u32 = 33;
-    pub const CREATE: u32 = 35;
-    pub const INTERRUPT: u32 = 36;
-    pub const DESTROY: u32 = 38;
-    pub const BATCH_FORGET: u32 = 42;
-    pub const FALLOCATE: u32 = 43;
-    pub const READDIRPLUS: u32 = 44;
-    pub const RENAME2: u32 = 45;
-    pub const LSEEK: u32 = 46;
-    pub const COPY_FILE_RANGE: u32 = 47;
-    pub const TMPFILE: u32 = 51;
-}
 
 /// The `FATTR_*` bits of SETATTR.
 mod valid {
@@ -283,6 +240,11 @@ pub enum Operation {
     Release {
         handle: u64,
     },
+    /// The one ioctl, which only a file export accepts: this loop device has the handle now.
+    PassHandle {
+        handle: u64,
+        device: u32,
+    },
     Getxattr {
         name: Vec<u8>,
         size: u32,
@@ -457,6 +419,14 @@ fn handle_operation(
         op::FLUSH => {
             let (handle, _, lock_owner) = (handle()?, d.u64()?, d.u64()?);
             Operation::Flush { handle, lock_owner }
+        }
+        op::IOCTL => {
+            let handle = handle()?;
+            let _flags = d.u32()?;
+            if d.u32()? != PASS_HANDLE {
+                return Some(Err(Errno::NOSYS));
+            }
+            Operation::PassHandle { handle, device: d.u64()?.try_into().ok()? }
         }
         op::GETLK => return Some(lock(d)?.map(Operation::Getlk)),
         op::SETLK | op::SETLKW => {

@@ -7,10 +7,10 @@ use std::fmt;
 use std::path::Path;
 
 use lunfs_sys::Mount;
+use lunfs_sys::loop_devices::{LoopDevice, loop_devices};
 
 use crate::machine::propagation::{VisibleMount, all_mounts, surviving};
 use crate::machine::users::{User, name_of, subcommand_of, users_of};
-use crate::sys::loop_devices::{LoopDevice, loop_devices};
 
 /// Everything that depends on a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

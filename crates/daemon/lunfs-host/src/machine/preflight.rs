@@ -17,12 +17,12 @@ use std::time::Duration;
 
 use lunfs_format::foreign;
 use lunfs_format::{BLOCK, BlockNo, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Superblock, kind, kind_of};
+use lunfs_sys::loop_devices::{BackingId, LoopDevice, loop_devices};
 use lunfs_sys::{HostError, Result, mount_table, ofd};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use crate::lun::{Access, Source, SourceKind};
-use crate::sys::loop_devices::{BackingId, LoopDevice, loop_devices};
 use crate::sys::sysfs::multipath_name;
 
 /// Bytes read at each end of a source. They are searched for signatures, and must be zero.

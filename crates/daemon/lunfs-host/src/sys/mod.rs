@@ -7,12 +7,11 @@
 //! | `allocator` | the C library's heap |
 //! | `socket` | binding and unlinking of listening sockets |
 //! | `wakeup`, `polling` | waking a thread; polling instead |
-//! | `loop_devices`, `sysfs` | kernel state of devices |
+//! | `sysfs` | kernel state of devices |
 
 pub(crate) mod allocator;
 pub(crate) mod clock;
 pub(crate) mod identity;
-pub(crate) mod loop_devices;
 pub(crate) mod polling;
 pub(crate) mod rng;
 pub(crate) mod socket;

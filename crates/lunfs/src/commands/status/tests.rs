@@ -292,6 +292,7 @@ fn faults_of_exports() -> Vec<Fault<Observation>> {
         (export("socket_lost"), Critical, "export_socket_lost", "export all"),
         (export("write_protected"), Warning, "export_write_protected", "remount"),
         (export("no_keeper"), Warning, "export_no_keeper", "keeper"),
+        (export("client_gone"), Warning, "export_client_gone", "--loop"),
         (export("unknown"), Unknown, "export_unchecked", "try again"),
         (export("of_a_later_version"), Unknown, "export_unchecked", "try again"),
         (lists(&["a:1"], &[]), Warning, "export_missing", "a:1"),

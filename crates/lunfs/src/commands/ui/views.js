@@ -144,7 +144,7 @@ function uses({ status, survey, traffic }) {
     file: it.file,
     host: self,
     path: it.path ?? files.find((file) => file.file === it.file)?.path ?? it.socket,
-    how: `${it.protocol}${it.anchored ? ", anchored" : ""}, ${count(it.clients, "client")}`,
+    how: `${it.protocol}${it.anchored ? ", anchored" : ""}, ${it.loop_device ?? count(it.clients, "client")}`,
     isIdle: it.clients === 0,
     rates: traffic.get(it.socket)?.rates,
   }));

@@ -31,6 +31,8 @@ names! {
         WriteProtected = "write_protected",
         /// Its clients would not survive the daemon, since no keeper runs.
         NoKeeper = "no_keeper",
+        /// It has a loop device that is not its own, and whose process has exited.
+        ClientGone = "client_gone",
     }
 }
 
@@ -56,6 +58,9 @@ record! {
         /// Connected clients, or open handles.
         #[unit(count)]
         pub clients: u64,
+        /// The client that `lunfs attach --loop` has made, if any, such as `/dev/loop3`.
+        #[key(optional)]
+        pub loop_device: Option<String>,
         /// Reads and writes that a guest thread passed directly to the storage.
         #[unit(count)]
         pub moved: u64,
@@ -70,7 +75,7 @@ record! {
         pub waits_for_space: Option<bool>,
         /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
         /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `socket_lost`,
-        /// `write_protected`, `no_keeper`, `unknown`; absent with older daemons.
+        /// `write_protected`, `no_keeper`, `client_gone`, `unknown`; absent with older daemons.
         #[key(optional)]
         pub state: Option<ExportState>,
         /// Identity of the volume; null for the group lunfs.

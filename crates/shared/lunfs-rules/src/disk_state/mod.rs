@@ -9,6 +9,7 @@ use lunfs_format::Holder;
 
 pub use self::condition::Condition;
 pub use self::operation::Operation;
+use crate::loop_client;
 
 /// The host, and perhaps the process, that causes a condition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,6 +54,19 @@ impl Fact {
         self.user.as_ref().is_some_and(|user| user.is_local)
     }
 
+    /// Whether a loop device causes it.
+    pub fn is_of_loop_device(&self) -> bool {
+        self.user.as_ref().is_some_and(|user| loop_client::device_of(user.pid.into()).is_some())
+    }
+
+    /// What ends it, for the disk at this path. It may be empty.
+    pub fn remedy(&self, path: &str) -> String {
+        if self.is_of_loop_device() && self.condition != Condition::GuestWaits {
+            return format!("Unmount that device, and run `lunfs detach {path}` on its host");
+        }
+        self.condition.remedy(path)
+    }
+
     /// The fact for people. `name_of` names a process of this machine.
     pub fn describe(&self, name_of: impl Fn(u64) -> Option<String>) -> String {
         let cause = self.condition.cause();
@@ -64,6 +78,10 @@ impl Fact {
         };
         if cause.contains("HOST") {
             return cause.replace("HOST", &host);
+        }
+        if self.is_of_loop_device() {
+            let device = format!("{} on {host}", loop_client::label((*pid).into()));
+            return cause.replace("the VM of ", "").replace("PROCESS", &device);
         }
         let process = match (pid, is_local.then(|| name_of((*pid).into())).flatten()) {
             (0, _) => format!("a process on {host}"),
@@ -97,6 +115,15 @@ mod tests {
     fn damage_prevents_a_write_but_no_deletion() {
         assert!(Operation::Delete.tolerates_damage());
         assert!(!Operation::Write.tolerates_damage());
+    }
+
+    #[test]
+    fn a_loop_device_is_neither_a_process_nor_a_vm() {
+        let mut fact = fact(Condition::VmOpen, false);
+        fact.user.iter_mut().for_each(|user| user.pid = loop_client::pid_of(5).unwrap());
+        let text = "the disk is in use by the loop device /dev/loop5 on the host in slot 3";
+        assert_eq!(fact.describe(|_| None), text);
+        assert!(fact.remedy("d").contains("`lunfs detach d`"));
     }
 
     #[test]

@@ -211,6 +211,26 @@ impl Handles<'_> {
         Ok(())
     }
 
+    /// Passes the only handle of a process to the loop device that it has attached, with its token.
+    pub fn pass<'a>(&'a self, id: u64, heir: Client) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let former = self.client_of(id)?;
+            let has_locks = self.table().borrow().locks.iter().any(|lock| lock.handle == id);
+            if has_locks || self.table().borrow_mut().handles_of(former).count() > 1 {
+                return Err(Error::new(Kind::Invalid, "its process has locks or other handles"));
+            }
+            let heir = Some(heir);
+            self.file.volume.file_locks.pass_token(self.file.id, id, pid_of(heir)).await?;
+            let handle = Handle { client: heir, may_write: false, is_refused: false };
+            self.table().borrow_mut().handles.insert(id, handle);
+            // Saved only now: after a crash before its flush, the process must resume with its
+            // handle, or nothing would replay its writes.
+            self.give_up_before(Release::Nothing).await?;
+            self.save().await;
+            Ok(())
+        })
+    }
+
     /// Precedes the first change through a handle.
     pub fn prepare_write(&self, id: u64) -> Boxed<'_, Result<()>> {
         Box::pin(async move {

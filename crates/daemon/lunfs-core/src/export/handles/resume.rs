@@ -6,6 +6,7 @@
 use lunfs_format::RangeLock;
 use lunfs_rules::disk_state::Operation;
 use lunfs_rules::image_locks::WRITE_BYTE;
+use lunfs_rules::loop_client;
 use lunfs_rules::relocation::Stage;
 
 use super::{Handles, Release, covers, pid_of};
@@ -144,8 +145,8 @@ impl Handles<'_> {
     }
 
     pub(super) async fn refuse(&self, client: Option<Client>, why: &str) {
-        let (name, pid) = (&self.file.name, client.map_or(0, |client| client.pid));
-        tracing::error!(event = "export", "{name}: process {pid} gets I/O errors: {why}");
+        let label = loop_client::label(pid_of(client).into());
+        tracing::error!(event = "export", "{}: {label} gets I/O errors: {why}", self.file.name);
         self.table().borrow_mut().writers.retain(|writer| *writer != client);
         for handle in self.table().borrow_mut().handles_of(client) {
             (handle.may_write, handle.is_refused) = (false, true);

@@ -1,6 +1,7 @@
 //! Files whose daemon has died while their clients are still running.
 
 use lunfs_format::{Holder, Timestamp};
+use lunfs_rules::loop_client;
 
 use super::LogLocation;
 use crate::error::{Kind, Result};
@@ -85,7 +86,7 @@ impl WaitingVm {
     pub fn label(&self) -> String {
         let label = |Client { pid, .. }| match self.location.machine.process_name(pid) {
             Some(name) => format!("process {pid} ({name:?})"),
-            None => format!("process {pid}"),
+            None => loop_client::label(pid),
         };
         let mut labels = Vec::from_iter(self.clients().into_iter().map(label));
         labels.dedup();

@@ -34,6 +34,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Makes the command that calls `run_keeper` with its stdin, and outlives the daemon's service.
+/// With an argument, it calls `run_errand`.
 pub type KeeperCommand = fn() -> io::Result<Command>;
 
 struct Link {
@@ -45,7 +46,7 @@ struct Link {
 /// The keeper of one mount point.
 pub struct Keeper {
     pub(super) path: PathBuf,
-    command: KeeperCommand,
+    pub(super) command: KeeperCommand,
     /// What a new keeper must get.
     records: RefCell<BTreeMap<u64, (Record, Arc<File>)>>,
     link: RefCell<Option<Rc<Link>>>,

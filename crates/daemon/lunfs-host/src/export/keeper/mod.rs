@@ -1,12 +1,14 @@
 //! The keeper: a process that has the FUSE connections of a mount's file exports, with their state,
 //! while one daemon follows another. `process` is that process, and `link` the daemon's side.
 //! `offer` passes connections to the daemon of another volume, with the same messages.
+//! `errand` runs the same program for a moment, to change a loop device.
 //!
 //! Invariants:
 //! - A connection belongs to at most one daemon. The next gets it only after the keeper has read
 //!   every message of the previous one, and has seen its socket close.
 //! - The keeper outlives upgrades, so every later version must speak these messages.
 
+mod errand;
 mod link;
 mod offer;
 mod process;
@@ -17,6 +19,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use lunfs_sys::loop_device::AttachedLoop;
 use lunfs_sys::text::decode;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -26,12 +29,16 @@ use serde::{Deserialize, Serialize};
 
 use super::one_file::FileMount;
 
+pub use errand::{Errand, UNMOUNTED_MAX, run_errand};
 pub use link::{Keeper, KeeperCommand};
 pub use offer::{Offer, Peer};
 pub use process::run_keeper;
 
 /// Larger than any record, and within the default size of a socket's buffer.
 const MESSAGE_MAX: usize = 128 << 10;
+/// Stands for a loop device among the processes of a record. It always runs, so a keeper of 0.6.0
+/// holds the connection too.
+pub const LOOP_PID: i32 = 1;
 
 /// One file export.
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,6 +48,9 @@ pub struct Record {
     pub device: (u32, u32),
     /// The processes that have it open.
     pub pids: Vec<i32>,
+    /// The loop device that has it open.
+    #[serde(default)]
+    pub loop_device: Option<AttachedLoop>,
     pub state: serde_json::Value,
 }
 

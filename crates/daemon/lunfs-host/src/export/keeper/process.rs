@@ -1,7 +1,7 @@
 //! The keeper's process. It exits once it has neither a daemon nor a connection.
 //!
 //! A process cannot die while a FUSE request of its own is unanswered. So the keeper ends a
-//! connection without a daemon as soon as all its clients were killed.
+//! connection without a daemon as soon as all its clients were killed or detached.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -12,11 +12,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lunfs_sys::loop_device::AttachedLoop;
 use lunfs_sys::process::is_exiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SocketAddrUnix, accept, getsockname};
 
-use super::{Message, Record, receive, send};
+use super::{Errand, KeeperCommand, LOOP_PID, Message, Record, UNMOUNTED_MAX, receive, send};
 use crate::export::one_file::is_connected;
 
 /// How often the clients of connections without a daemon are examined.
@@ -35,16 +36,37 @@ struct Kept {
     record: Record,
     fuse: Arc<File>,
     owner: Owner,
+    /// Its loop device was told to end with its last user.
+    is_released: bool,
 }
 
 impl Kept {
     fn is_abandoned(&self) -> bool {
         let Owner::NoneSince(since) = self.owner else { return false };
+        let has_left = |pid: &i32| match *pid {
+            LOOP_PID => self.record.loop_device.is_some_and(AttachedLoop::has_ended),
+            pid => is_exiting(pid),
+        };
         let is_unused = match &self.record.pids[..] {
             [] => since.elapsed() > UNUSED_MAX,
-            pids => pids.iter().copied().all(is_exiting),
+            pids => pids.iter().all(has_left),
         };
         is_unused || !is_connected(&self.fuse)
+    }
+
+    /// Without a daemon, a device that was never mounted would keep its connection for ever.
+    fn release_if_due(&mut self, keeper: KeeperCommand) {
+        let Owner::NoneSince(since) = self.owner else { return };
+        let is_due = since.elapsed() > UNMOUNTED_MAX || !is_connected(&self.fuse);
+        if let Some(device) = self.record.loop_device.filter(|_| is_due && !self.is_released) {
+            self.is_released = true;
+            // After a failure, the device stays until `losetup --detach`.
+            if let Ok(mut child) =
+                Errand::Release(device).command(keeper).and_then(|mut it| it.spawn())
+            {
+                std::thread::spawn(move || child.wait());
+            }
+        }
     }
 }
 
@@ -52,7 +74,7 @@ impl Kept {
 struct Connections(BTreeMap<u64, Kept>);
 
 /// Runs the keeper on a listening socket, to which its first daemon has connected already.
-pub fn run_keeper(listener: BorrowedFd<'_>) -> io::Result<()> {
+pub fn run_keeper(listener: BorrowedFd<'_>, command: KeeperCommand) -> io::Result<()> {
     let (mut daemons, mut kept) = (vec![accept(listener)?], Connections::default());
     while !daemons.is_empty() || !kept.0.is_empty() {
         let sockets = daemons.iter().map(OwnedFd::as_fd).chain([listener]);
@@ -62,6 +84,7 @@ pub fn run_keeper(listener: BorrowedFd<'_>) -> io::Result<()> {
         // Exiting on an error would take the disks from the guests.
         let _ = poll(&mut polled, is_alone.then_some(&INTERVAL));
         daemons.extend(accept(listener));
+        kept.0.values_mut().for_each(|kept| kept.release_if_due(command));
         kept.end_abandoned();
         // Oldest first, so that a daemon's end is known before its successor's first message.
         daemons.retain(|daemon| kept.serve(daemon));
@@ -77,7 +100,8 @@ impl Connections {
         loop {
             match receive(daemon) {
                 Ok((Message::Keep(record), Some(fuse))) => {
-                    self.0.insert(record.id, Kept { record, fuse: Arc::new(fuse), owner });
+                    let kept = Kept { record, fuse: Arc::new(fuse), owner, is_released: false };
+                    self.0.insert(kept.record.id, kept);
                 }
                 // Without a descriptor, the outdated record must go too.
                 Ok((Message::Forget(id) | Message::Keep(Record { id, .. }), _)) => {

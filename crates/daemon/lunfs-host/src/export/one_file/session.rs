@@ -17,7 +17,7 @@ use super::frontend::FileFrontend;
 use super::state::FileState;
 use crate::export::file::ExportedFile;
 use crate::export::guest::{self, Mailbox};
-use crate::export::machine::client_of_thread;
+use crate::export::machine::{client_of_loop_device, client_of_thread};
 use crate::fuse_wire::encode::{self, Entry, LockConflict};
 use crate::fuse_wire::request::{Lock, Operation, Request};
 use crate::fuse_wire::translate::OrErrno as _;
@@ -149,7 +149,8 @@ impl<'a> Session<'a> {
         (unique, result)
     }
 
-    async fn dispatch(&self, Request { unique, thread, operation, .. }: Request) -> Result<Reply> {
+    async fn dispatch(&self, request: Request) -> Result<Reply> {
+        let Request { unique, uid, thread, operation, .. } = request;
         let done = |()| Vec::new();
         let reply = match operation {
             Ok(Operation::Open { flags }) => self.open(unique, thread, flags).await,
@@ -179,6 +180,10 @@ impl<'a> Session<'a> {
             Ok(Operation::Release { handle }) => {
                 self.handles.close(ClosedOwner::Handle(handle)).await.map(done)
             }
+            Ok(Operation::PassHandle { .. }) if uid != 0 => return Ok(Err(Errno::PERM)),
+            Ok(Operation::PassHandle { handle, device }) => {
+                self.pass_handle(handle, device).await.map(|()| encode::ioctl_done())
+            }
             _ => return Ok(Err(Errno::NOSYS)),
         };
         reply.map(Ok)
@@ -197,6 +202,21 @@ impl<'a> Session<'a> {
         // A mapping needs the page cache, which each open empties.
         let uncached = encode::OPEN_DIRECT_IO | encode::OPEN_PARALLEL_DIRECT_WRITES;
         Ok(encode::opened(id, if self.state.export.borrow().tpm { 0 } else { uncached }))
+    }
+
+    /// An export has one loop device, since each has a cache of its own.
+    async fn pass_handle(&self, handle: u64, device: u32) -> Result<()> {
+        let heir = client_of_loop_device(device, &self.state.mount.path).map_err(|e| {
+            Error::new(Kind::Invalid, format!("/dev/loop{device} has no file: {e}"))
+        })?;
+        if self.handles.client_of(handle)? == Some(heir) {
+            return Ok(());
+        }
+        if let Some(other) = self.state.loop_device() {
+            let why = format!("it has the loop device {}", other.node().display());
+            return Err(Error::new(Kind::Busy, why));
+        }
+        self.handles.pass(handle, heir).await
     }
 
     async fn current_size(&self) -> Result<u64> {

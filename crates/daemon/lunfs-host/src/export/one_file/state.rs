@@ -10,6 +10,7 @@ use lunfs_core::token::Token;
 use lunfs_core::{Boxed, RangeRequest, VmProcess};
 use lunfs_format::{LockCall, RangeMode};
 use lunfs_rules::relocation::Stage;
+use lunfs_sys::loop_device::AttachedLoop;
 use lunfs_sys::text::encode;
 use lunfs_sys::{HostError, Result};
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,8 @@ use tokio::sync::watch;
 
 use super::mount::FileMount;
 use super::orders::Orders;
-use crate::export::keeper::{Keeper, Record};
+use crate::export::keeper::{Keeper, LOOP_PID, Record};
+use crate::export::machine::loop_device_of;
 use crate::export::registry::SavedExport;
 
 /// A file export of this daemon.
@@ -65,10 +67,28 @@ impl FileState {
         }
     }
 
-    /// The process of each handle; 0 if it is unknown.
+    /// The client of each handle.
+    pub fn clients(&self) -> Vec<Option<Client>> {
+        self.table.borrow().handles.values().map(|handle| handle.client).collect()
+    }
+
+    /// Their processes, as a keeper gets them; 0 for one that is unknown.
     pub fn pids(&self) -> Vec<i32> {
-        let pid = |it: &Handle| it.client.and_then(|it| it.pid.try_into().ok()).unwrap_or(0);
-        self.table.borrow().handles.values().map(pid).collect()
+        let pid = |client: Client| match loop_device_of(&client) {
+            Some(_) => Some(LOOP_PID),
+            None => client.pid.try_into().ok(),
+        };
+        self.clients().into_iter().map(|client| client.and_then(pid).unwrap_or(0)).collect()
+    }
+
+    /// The loop device among them, unless it has been detached.
+    pub fn loop_device(&self) -> Option<AttachedLoop> {
+        self.last_loop_device().filter(|device| !device.has_ended())
+    }
+
+    /// Its predecessor keeps its handle until that is flushed.
+    fn last_loop_device(&self) -> Option<AttachedLoop> {
+        self.clients().iter().flatten().filter_map(loop_device_of).max_by_key(|it| it.sequence)
     }
 
     pub fn record(&self) -> Record {
@@ -94,6 +114,7 @@ impl FileState {
             path: encode(&self.mount.path),
             device: self.mount.device,
             pids: self.pids(),
+            loop_device: self.last_loop_device(),
             state: serde_json::to_value(state).expect("plain values become JSON"),
         }
     }

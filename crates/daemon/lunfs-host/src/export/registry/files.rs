@@ -10,8 +10,10 @@ use std::sync::Arc;
 use lunfs_api::reply::{self, ExportState, NewExport};
 use lunfs_core::FileId;
 use lunfs_core::export::TableStore as _;
+use lunfs_core::export::machine::Client;
 use lunfs_format::xattr::SHARED_XATTR;
-use lunfs_sys::process::is_exiting;
+use lunfs_sys::loop_device::AttachedLoop;
+use lunfs_sys::loop_devices::attached;
 use lunfs_sys::run::moved::new_server_of;
 use lunfs_sys::text::encode;
 use lunfs_sys::{HostError, Mount, Result, random_bytes};
@@ -19,6 +21,7 @@ use lunfs_sys::{HostError, Mount, Result, random_bytes};
 use super::{Endpoint, Export, ExportOptions, Exports, SavedExport, SavedList, Start};
 use crate::export::file::ExportedFile;
 use crate::export::keeper::{Keeper, KeeperCommand, Record};
+use crate::export::machine::{is_alive, is_leaving, loop_device_of};
 use crate::export::one_file::{FileState, SavedState};
 use crate::export::sockets::{Name, mount, remove};
 
@@ -142,7 +145,19 @@ impl FileState {
         if self.table().borrow().handles.values().any(|handle| handle.is_refused) {
             return Some(ExportState::GuestRefused);
         }
-        (self.mount.can_resend && !self.keeper.is_linked().await).then_some(ExportState::NoKeeper)
+        if self.mount.can_resend && !self.keeper.is_linked().await {
+            return Some(ExportState::NoKeeper);
+        }
+        self.has_orphaned_device().then_some(ExportState::ClientGone)
+    }
+
+    /// Whether a loop device has the handle of a process that has exited. Without a device, such a
+    /// handle is usually just being closed.
+    fn has_orphaned_device(&self) -> bool {
+        let has_exited = |client: &Client| loop_device_of(client).is_none() && !is_alive(client);
+        let own = self.loop_device().map(AttachedLoop::node);
+        self.clients().iter().flatten().any(has_exited)
+            && attached().any(|it| it.backing == self.mount.path && Some(it.node()) != own)
     }
 
     /// Why its clients would not survive a restart of the daemon, if so.
@@ -151,7 +166,7 @@ impl FileState {
             Some("before Linux 6.9, a file export ends with its daemon")
         } else if !self.keeper.is_linked().await {
             Some("no keeper runs; the log says why")
-        } else if self.pids().into_iter().any(is_exiting) {
+        } else if self.clients().into_iter().any(is_leaving) {
             Some("the process that has opened it is gone, or in another PID namespace")
         } else {
             None

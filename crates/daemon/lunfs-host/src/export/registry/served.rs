@@ -12,13 +12,13 @@ use lunfs_core::export::{Admission, TableStore as _};
 use lunfs_core::range_lock::TPM_EXPECTED_MAX;
 use lunfs_core::{Boxed, Kind};
 use lunfs_rules::relocation::Stage;
-use lunfs_sys::process::is_exiting;
 use tokio::task;
 use tokio::time::timeout;
 
 use super::{Export, ExportSelector, Exports};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
+use crate::export::machine::is_leaving;
 use crate::export::one_file::{FileState, HandleCommand, Ordered, Session, is_connected};
 use crate::export::sockets::remove;
 use crate::fuse_wire::channel::resend;
@@ -36,6 +36,7 @@ impl Exports {
         file: Rc<ExportedFile>,
         state: Rc<FileState>,
     ) {
+        export.spawn_loop_upkeep(&state);
         let served = ServedFile { exports: self.weak.clone(), export, file, state };
         served.count_clients();
         task::spawn_local(async move {
@@ -77,6 +78,7 @@ impl ServedFile {
         if export.is_left_to_successor.get() || file.volume.stopped().is_some() {
             return;
         }
+        let device = state.loop_device();
         // After a crash in between, the next daemon fails the I/O of the closed handles.
         drop(session.handles.close_all().await);
         if !state.is_passed.get() {
@@ -85,6 +87,8 @@ impl ServedFile {
                 remove(vec![export.socket_name()]).await;
             }
             state.keeper.forget(state.id).await;
+            // Not waited for, since the device waits for the end of this connection.
+            device.into_iter().for_each(|device| export.spawn_release(state, device));
         }
         self.spawn_end();
     }
@@ -117,7 +121,7 @@ impl ServedFile {
             if is_first && error.kind != Kind::Stopped {
                 tracing::error!(event = "export", "{}: a guest waits: {error}", self.file.name);
             }
-            if !self.pause().await || self.state.pids().into_iter().all(is_exiting) {
+            if !self.pause().await || self.state.clients().into_iter().all(is_leaving) {
                 return false;
             }
         }
@@ -164,8 +168,8 @@ impl ServedFile {
             if let Ok(order) = timeout(RETRY_PAUSE, self.next_order()).await {
                 return order;
             }
-            let pids = self.state.pids();
-            if !self.may_continue() || !pids.is_empty() && pids.into_iter().all(is_exiting) {
+            let clients = self.state.clients();
+            if !self.may_continue() || !clients.is_empty() && clients.into_iter().all(is_leaving) {
                 return None;
             }
             if self.file.guest.replace(Some(Admission::Waits)).is_none() {

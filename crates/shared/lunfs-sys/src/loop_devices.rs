@@ -14,8 +14,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_sys::Mount;
-use lunfs_sys::timeout::with_timeout;
+use crate::Mount;
+use crate::loop_device::AttachedLoop;
+use crate::timeout::with_timeout;
 
 /// `LOOP_GET_STATUS64` from `linux/loop.h`.
 const GET_STATUS: libc::Ioctl = 0x4c05;
@@ -31,6 +32,8 @@ pub struct LoopDevice {
     pub backing: PathBuf,
     /// The identity of that file; `None` if the device has not told it.
     pub backing_id: Option<BackingId>,
+    /// The attachment that had this file, or an earlier one. `None` before Linux 5.15.
+    pub attachment: Option<AttachedLoop>,
     /// The numbers of its partitions, and last its own.
     pub numbers: Vec<(u32, u32)>,
 }
@@ -55,6 +58,7 @@ struct LoopStatus {
 }
 
 impl BackingId {
+    /// That of a file.
     pub fn of(file: &Metadata) -> BackingId {
         BackingId { file_system: file.dev(), inode: file.ino(), device: file.rdev() }
     }
@@ -71,6 +75,7 @@ impl BackingId {
 }
 
 impl LoopDevice {
+    /// Its path.
     pub fn node(&self) -> PathBuf {
         Path::new("/dev").join(&self.name)
     }
@@ -84,15 +89,21 @@ impl LoopDevice {
     }
 }
 
+/// All attached loop devices. None is asked, so they lack the identities of their files.
+pub fn attached() -> impl Iterator<Item = LoopDevice> {
+    let entries = fs::read_dir("/sys/block").into_iter().flatten().filter_map(Result::ok);
+    entries.filter_map(|entry| loop_device(&entry.path()))
+}
+
 /// The attached loop devices that `may_matter` selects, each with the identity of its file. None is
 /// asked after a timeout, which leaves a thread waiting.
 pub fn loop_devices(may_matter: impl Fn(&LoopDevice) -> bool) -> Vec<LoopDevice> {
-    let entries = fs::read_dir("/sys/block").into_iter().flatten().filter_map(Result::ok);
-    let attached = entries.filter_map(|entry| loop_device(&entry.path()));
-    let mut devices = Vec::from_iter(attached.filter(may_matter));
+    let mut devices = Vec::from_iter(attached().filter(may_matter));
     for device in &mut devices {
         let node = device.node();
-        let Some(answer) = with_timeout(STATUS_TIMEOUT, move || Some(backing_id(&node))) else {
+        let Some(answer) = with_timeout(STATUS_TIMEOUT, move || {
+            Some(File::open(node).and_then(|it| backing_id(&it)))
+        }) else {
             break;
         };
         device.backing_id = answer.ok();
@@ -100,8 +111,9 @@ pub fn loop_devices(may_matter: impl Fn(&LoopDevice) -> bool) -> Vec<LoopDevice>
     devices
 }
 
-fn backing_id(node: &Path) -> io::Result<BackingId> {
-    let (node, mut info) = (File::open(node)?, LoopStatus::default());
+/// Makes the kernel ask the file system for the attributes of the file.
+pub(crate) fn backing_id(node: &File) -> io::Result<BackingId> {
+    let mut info = LoopStatus::default();
     // SAFETY: the kernel writes a `loop_info64`, whose size and alignment `info` has.
     match unsafe { libc::ioctl(node.as_raw_fd(), GET_STATUS, &raw mut info) } {
         0 => Ok(BackingId { file_system: info.device, inode: info.inode, device: info.rdevice }),
@@ -110,6 +122,9 @@ fn backing_id(node: &Path) -> io::Result<BackingId> {
 }
 
 fn loop_device(dir: &Path) -> Option<LoopDevice> {
+    let name = dir.file_name()?.to_string_lossy().into_owned();
+    // Before its file: the device may be attached anew in between, and must not be detached then.
+    let attachment = AttachedLoop::current(name.strip_prefix("loop")?.parse().ok()?).ok();
     let line = match fs::read(dir.join("loop/backing_file")) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
         line => line.unwrap_or_default(),
@@ -117,7 +132,8 @@ fn loop_device(dir: &Path) -> Option<LoopDevice> {
     let partitions = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     let dirs = partitions.map(|entry| entry.path()).chain([dir.to_owned()]);
     Some(LoopDevice {
-        name: dir.file_name()?.to_string_lossy().into_owned(),
+        name,
+        attachment,
         backing: OsStr::from_bytes(line.strip_suffix(b"\n").unwrap_or(&line)).into(),
         backing_id: None,
         numbers: dirs.filter_map(|dir| number_in(&dir.join("dev"))).collect(),
