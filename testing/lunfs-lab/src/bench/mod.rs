@@ -5,6 +5,7 @@ mod cluster;
 mod cpu;
 mod files;
 mod import;
+mod many_disks;
 mod mover;
 mod one_host;
 mod qemu;
@@ -50,7 +51,7 @@ enum Benchmark {
     Import(mover::Options),
     /// Commands and bytes of each host among many: idle, beside deletions, and with HA agents
     Cluster(cluster::Options),
-    /// Time and memory of common commands on a very large volume
+    /// Time and memory of common commands on a very large volume, or beside thousands of disks
     Scale(scale::Options),
 }
 
@@ -108,7 +109,8 @@ fn select<T: Copy>(all: &[T], filters: &[String], name: fn(T) -> String) -> Resu
 
 /// Runs a benchmark and prints its table.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    if cfg!(debug_assertions) {
+    // `scale` only starts programs.
+    if cfg!(debug_assertions) && !matches!(options.benchmark, Benchmark::Scale(_)) {
         return run_optimised();
     }
     match &options.benchmark {

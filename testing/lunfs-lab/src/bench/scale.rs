@@ -28,16 +28,19 @@ pub struct Options {
     /// Disks that share half of it
     #[arg(long, default_value_t = 2000)]
     disks: u64,
+    /// Instead, measure a site of that many small clones, and one of a tenth of them
+    #[arg(long, conflicts_with = "gib")]
+    site: bool,
 }
 
 /// Prints the table.
-pub fn run(Options { binary, gib, disks }: &Options) -> Result<()> {
+pub fn run(Options { binary, gib, disks, site }: &Options) -> Result<()> {
+    if *site {
+        return super::many_disks::run(binary, *disks);
+    }
     let world = binary.world("bench-scale")?;
     // Files of ext4 end at 16 TiB.
-    in_memory(&[&world.path("memory").to_string_lossy()])?;
-    std::os::unix::fs::symlink("memory/volume.img", world.path("volume.img"))?;
-    let size = format!("{gib}G");
-    shell::output(world.lunfs(["format", "--size", &size]).arg(world.path("memory/volume.img")))?;
+    format_in_memory(&world, &format!("{gib}G"))?;
     let mut scale = Scale { world, rows: Vec::new() };
     let (a, b) = (scale.world.mount("a")?, scale.world.mount("b")?);
     scale.populate(&a, gib * 512 / disks, *disks)?;
@@ -58,12 +61,20 @@ pub fn run(Options { binary, gib, disks }: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Makes the volume of a world in its directory `memory`, a tmpfs.
+pub(super) fn format_in_memory(world: &World, size: &str) -> Result<()> {
+    let image = world.path("memory/volume.img");
+    in_memory(&[&world.path("memory").to_string_lossy()])?;
+    std::os::unix::fs::symlink("memory/volume.img", world.path("volume.img"))?;
+    shell::output(world.lunfs(["format", "--size", size]).arg(image)).map(drop)
+}
+
 struct Scale {
     world: World,
     rows: Vec<String>,
 }
 
-fn peak_of(pid: u32) -> Option<u64> {
+pub(super) fn peak_of(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib: u64 = status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()?;
     Some(kib >> 10)
