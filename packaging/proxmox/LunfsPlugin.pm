@@ -787,6 +787,7 @@ sub list_images {
     assert_available($scfg);
     my $only = $vollist ? undef : $vmid;
     my %disks = map { disks_in(defined($only) ? "$_/$only" : $_)->%* } $tree->{paths}->@*;
+    my %is_wanted = map { $_ => 1 } @{ $vollist // [] };
     my @images;
     for my $volname (images_in($tree, $only)) {
         my ($size, $format, $used, $parent, $ctime) = inspect($tree, $volname, sub {
@@ -800,7 +801,7 @@ sub list_images {
         # Proxmox VE protects the base of a qcow2 clone by finding it in the clone's ID.
         my $base = ($parent // '') =~ m!^\.\./(\d+/[^/]+)\z! ? "$1/" : '';
         my $volid = "$storeid:$base$volname";
-        next if $vollist && !grep { $_ eq $volid } @$vollist;
+        next if $vollist && !$is_wanted{$volid};
         my %image = (volid => $volid, vmid => dirname($volname), format => $format);
         push @images, { %image, parent => $parent, size => $size, used => $used, ctime => $ctime };
     }
