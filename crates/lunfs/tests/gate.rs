@@ -12,6 +12,8 @@ pub struct Gate {
     listeners: Vec<(UnixListener, PathBuf)>,
     /// The process that the daemon takes for the command.
     pub stand_in: Option<Child>,
+    /// All requests so far.
+    pub requests: Vec<String>,
 }
 
 impl Gate {
@@ -31,6 +33,7 @@ impl Gate {
         };
         Gate {
             stand_in: None,
+            requests: Vec::new(),
             listeners: sockets
                 .filter(is_roots)
                 .collect::<Vec<_>>()
@@ -51,6 +54,7 @@ impl Gate {
                 let Ok((client, _)) = listener.accept() else { continue };
                 let mut line = String::new();
                 BufReader::new(&client).read_line(&mut line).unwrap();
+                self.requests.push(line.clone());
                 let is_change = [
                     "create", "set_role", "fill", "suspend", "offer", "adopt", "delete", "discard",
                     "export\"",

@@ -241,7 +241,10 @@ impl<'a> Watch<'a> {
     fn walk(&mut self, mount: &Mount, dir: &Path) -> Result<()> {
         let (mut next, mut results) = (Some(0), Vec::new());
         while let Some(after) = next {
-            let batch = call(mount, request::Disks { path: encode(dir), after, space: false })?;
+            let batch = call(
+                mount,
+                request::Disks { path: encode(dir), after, space: false, is_brief: true },
+            )?;
             for disk in &batch.disks {
                 if disk.usage.as_ref().is_some_and(|usage| usage.source_state.is_none()) {
                     continue;

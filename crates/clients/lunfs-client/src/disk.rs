@@ -68,7 +68,8 @@ pub type Listed = (PathBuf, Option<DiskUsage>);
 pub fn each_disk(mount: &Mount, visit: &mut dyn FnMut(Result<Listed>) -> Result<()>) -> Result<()> {
     let mut next = vec![(PathBuf::new(), 0)];
     while let Some((dir, after)) = next.pop() {
-        let batch = call(mount, request::Disks { path: encode(&dir), after, space: false });
+        let batch =
+            call(mount, request::Disks { path: encode(&dir), after, space: false, is_brief: true });
         let batch = batch.or_else(|error| visit(Err(error)).map(|()| Default::default()))?;
         next.extend(batch.next.map(|after| (dir.clone(), after)));
         next.extend(batch.directories.iter().flatten().map(|name| (dir.join(decode(name)), 0)));

@@ -164,8 +164,10 @@ fn disks_below(mount: &Mount, root: Directory, space: bool) -> Result<Listing> {
     while let Some(dir) = open.pop() {
         let mut next = Some(0);
         while let Some(after) = next {
-            let batch =
-                location::call(mount, request::Disks { path: dir.path.clone(), after, space })?;
+            let batch = location::call(
+                mount,
+                request::Disks { path: dir.path.clone(), after, space, is_brief: false },
+            )?;
             if batch.denied == Some(true) {
                 unreadable.push(dir.shown.clone());
             }

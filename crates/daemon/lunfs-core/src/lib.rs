@@ -108,6 +108,7 @@ pub use vdisk::diff::Change;
 pub use vdisk::map::{Mapping, MappingSource};
 pub use vdisk::merge::mend::Patch;
 pub use vdisk::merge::{MERGE_POSTPONEMENT, RunningMerge};
+pub use vdisk::origins::{BackingLayer, Fork};
 pub use vdisk::snapshot::SnapshotStatus;
 pub use vdisk::source::{
     DiskSource, Fetched, NewSource, Piece, RunningFill, Source, SourceStatus, Sources,

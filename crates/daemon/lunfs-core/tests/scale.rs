@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
 
+use crate::support::disks::{clone, disk};
 use crate::support::*;
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{Attr, Effect, Fallocate, FileId, Kind, SetAttr, Volume};
+use lunfs_core::{Attr, Effect, Fallocate, Figures, FileId, Kind, SetAttr, Volume};
 use lunfs_format::{BLOCK, INIT_LIMIT_LOCK, Lock, SECTOR, kind, kind_of};
 
 async fn allocate(host: &Volume, id: FileId, at: u64, len: u64) {
@@ -237,5 +238,48 @@ fn a_large_file_stays_accessible_during_truncation() {
         assert!(seen.iter().any(|attr| (all / 4..all * 3 / 4).contains(&attr.size)));
         assert!(seen.is_sorted_by(|one, next| one.size >= next.size));
         assert_eq!(a.files.getattr(id).await.expect("getattr").size, 5);
+    });
+}
+
+/// The clones of a template that is deleted. Their exact figures need a scan of all of them.
+async fn clones_of_deleted_template(host: &Volume, name: &str, count: u64) -> Vec<FileId> {
+    let template = disk(host, name, 1 << 20).await;
+    host.data.write(template, 0, pattern(BLOCK, 1)).await.expect("write");
+    host.disks.snapshot(template, b"s").await.expect("snapshot");
+    let mut clones = Vec::new();
+    for n in 0..count {
+        clones.push(clone(host, template, Some("s"), &format!("{name}{n}")).await);
+    }
+    host.dirs.unlink(host.root(), name.as_bytes()).await.expect("unlink");
+    clones
+}
+
+/// Only the scan of the last family was kept, so each clone scanned all its siblings again.
+#[test]
+fn a_listing_that_alternates_between_families_reuses_their_scans() {
+    const COUNT: u64 = 16;
+    on_volume(256 << 20, async |env, lun| {
+        let a = mount(env, "a").await;
+        let populate = async {
+            let first = clones_of_deleted_template(&a, "x", COUNT).await;
+            let second = clones_of_deleted_template(&a, "y", COUNT).await;
+            sleep(env, 30_000).await;
+            [first, second]
+        };
+        let [first, second] = then_unmount(&a, populate).await;
+        let b = mount(env, "b").await;
+        let reads_for = async |clone| {
+            let before = lun.stats().reads;
+            b.disks.disk_status(clone, Figures::OfDisk, &[]).await.expect("status");
+            lun.stats().reads - before
+        };
+        let list = async {
+            assert!(reads_for(first[0]).await > COUNT && reads_for(second[0]).await > COUNT);
+            for clone in [first[1], second[1]] {
+                let reads = reads_for(clone).await;
+                assert!(reads < COUNT / 2, "{reads} reads");
+            }
+        };
+        then_unmount(&b, list).await;
     });
 }

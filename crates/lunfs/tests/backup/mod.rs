@@ -10,6 +10,7 @@ mod faults;
 mod held;
 mod instant;
 mod maintenance;
+mod origins;
 mod programs;
 mod proxmox;
 mod proxy;

@@ -156,6 +156,9 @@ requests! {
         /// Scan their maps for exact figures, and list their snapshots.
         #[serde(default)]
         space: bool,
+        /// Scan no map, so that of `kept` and `shared_max` only the sum is exact.
+        #[serde(default)]
+        is_brief: bool,
     } -> reply::DiskBatch,
     /// Find the current path of a directory below the mount point.
     DirectoryPath {
@@ -596,6 +599,13 @@ requests! {
         /// The disk whose snapshots count: the same, or the original of a clone.
         origin: String,
     } -> scrub::Ancestry,
+    /// The paths of the other disks whose checksums may cover data of a snapshot.
+    Origins {
+        /// The disk.
+        path: String,
+        /// The snapshot.
+        snapshot: String,
+    } -> Vec<String>,
     /// Replace an extent of a snapshot. The reply has the IDs of all that may have changed.
     Mend {
         /// The disk.

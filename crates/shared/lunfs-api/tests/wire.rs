@@ -81,7 +81,7 @@ fn requests_are_plain_json() {
         ),
         (
             r#"{"op":"disks","path":""}"#,
-            Request::Disks { path: String::new(), after: 0, space: false },
+            Request::Disks { path: String::new(), after: 0, space: false, is_brief: false },
         ),
         (
             r#"{"op":"clone_disk","source":"a/b","path":"c"}"#,

@@ -15,6 +15,7 @@ use lunfs_client::failure::refused;
 use lunfs_sys::locked;
 
 use super::Scrub;
+use super::originals::Among;
 use super::patches::unless_lost;
 use super::store::{Snapshot, Store};
 use super::sums::{BLANK, Changed, Sums};
@@ -147,7 +148,7 @@ pub(super) fn ensure_sound_originals(reader: &Reader) -> Result<()> {
     let Some(Scrub { store, .. }) = scrub.filter(is_due) else { return Ok(()) };
     let is_damaged =
         |store: &Store, other: &Snapshot| Ok(unless_lost(store.load_damaged(other))?.is_some());
-    for original in store.originals_where(disk, version, is_damaged)? {
+    for original in store.originals_where(disk, version, Among::All, is_damaged)? {
         let Some(base) = Base::open(&store, &original)? else { continue };
         if !base.sums.derive(&changes(reader, Some(&base))?, version.size).damaged.is_empty() {
             let (clone, original) = (disk.shown(), original.shown());

@@ -4,20 +4,34 @@
 //! deleted.
 
 use std::cmp::Reverse;
+use std::path::PathBuf;
 
 use anyhow::Result;
+use lunfs_api::request;
 use lunfs_api::transfer::{Role, RoleKind, Version};
 use lunfs_client::disk::Disk;
+use lunfs_client::failure::is_too_old;
+use lunfs_sys::text::decode;
 
-use super::store::{Snapshot, Store, ancestry, are_lost, each_disk, with_ids};
+use super::store::{Snapshot, Store, ancestry, are_lost, each_disk, snapshots_at, with_ids};
 
 /// The most originals with which a clone is compared. All clones of a template are relatives.
 const COMPARED_MAX: usize = 8;
 
+/// The disks among which originals are looked for.
+#[derive(Clone, Copy)]
+pub(super) enum Among {
+    /// Those to which the backing chain leads, which are few. A daemon of 0.6.0 cannot name them.
+    Origins,
+    /// All of the volume.
+    All,
+}
+
 impl Store {
     /// The nearest originals of a version that have checksums, nearest first.
     pub fn originals(&self, disk: &Disk, version: &Version) -> Result<Vec<Snapshot>> {
-        let (all, mut found) = (self.originals_where(disk, version, Store::has)?, Vec::new());
+        let all = self.originals_where(disk, version, Among::Origins, Store::has)?;
+        let mut found = Vec::new();
         for original in all.into_iter().take(COMPARED_MAX) {
             match self.load(&original) {
                 // That says nothing about the clone.
@@ -28,19 +42,22 @@ impl Store {
         Ok(found)
     }
 
-    /// The wanted originals of a version, nearest first. The disks of the volume are searched only
-    /// if its lowest layer is no snapshot of its own disk.
+    /// The wanted originals of a version, nearest first. It has none if its lowest layer is a
+    /// snapshot of its own disk.
     pub fn originals_where(
         &self,
         disk: &Disk,
         version: &Version,
+        among: Among,
         is_wanted: impl Fn(&Store, &Snapshot) -> Result<bool>,
     ) -> Result<Vec<Snapshot>> {
         if !ancestry(disk, disk, version)?.has_other_base {
             return Ok(Vec::new());
         }
-        let (own, mut ancestors, mut relatives) = (disk.history()?.inode, Vec::new(), Vec::new());
-        each_disk(&self.mount, |all| {
+        let own = disk.history()?.inode;
+        let mut ancestors = Vec::new();
+        let mut relatives = Vec::new();
+        let mut visit = |all: Result<Vec<Snapshot>>| {
             let mut wanted = Vec::new();
             // A disk that cannot be listed must not stop the backups of all others.
             for other in all.into_iter().flatten().filter(|other| other.inode != own) {
@@ -59,10 +76,23 @@ impl Store {
                 }
             }
             Ok(())
-        })?;
+        };
+        match origins(disk, version, among)? {
+            Some(paths) => paths.iter().try_for_each(|path| visit(snapshots_at(&self.mount, path))),
+            None => each_disk(&self.mount, visit),
+        }?;
         ancestors.sort_by_key(|ancestor| Reverse(ancestor.version.created));
         relatives.sort_by_key(|relative| relative.version.created);
         Ok([ancestors, relatives].concat())
+    }
+}
+
+/// `None`: all disks must be asked.
+fn origins(disk: &Disk, version: &Version, among: Among) -> Result<Option<Vec<PathBuf>>> {
+    let Among::Origins = among else { return Ok(None) };
+    match disk.call(request::Origins { path: disk.path(), snapshot: version.name.clone() }) {
+        Err(error) if is_too_old(&error) => Ok(None),
+        paths => Ok(Some(paths?.iter().map(|path| decode(path).into()).collect())),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a file is replaced as a whole. Without the lock, a process replaces one only to add a
 //! finding, or while its job locks the disk. Otherwise it only adds the file of a snapshot that has
-//! none, or removes that of a deleted one.
+//! none, or removes those of a deleted disk. The daemon removes the file of a snapshot with it.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -94,25 +94,28 @@ pub(super) fn each_disk(
 ) -> Result<()> {
     let mut seen = BTreeSet::new();
     disk::each_disk(mount, &mut |listed| {
-        let path = match listed {
-            Ok((path, _)) => mount.point.join(path),
-            Err(error) => return visit(Err(error)),
-        };
-        match Disk::named(&path).and_then(|disk| Snapshot::all(&disk)) {
-            Err(error) if is_no_disk(&error) || path.try_exists().is_ok_and(|exists| !exists) => {
-                Ok(())
-            }
-            // It may have several names, or be hidden by another mount.
-            Ok(all)
-                if all.first().is_none_or(|first| {
-                    first.disk.mount.device != mount.device || !seen.insert(first.key())
-                }) =>
-            {
-                Ok(())
-            }
-            all => visit(all.with_context(|| encode(&path))),
+        match listed.and_then(|(path, _)| snapshots_at(mount, &path)) {
+            // It may have several names.
+            Ok(all) if all.first().is_none_or(|first| !seen.insert(first.key())) => Ok(()),
+            all => visit(all),
         }
     })
+}
+
+/// The snapshots of the disk at a path below a mount point. There are none if it has just left that
+/// path, or if another mount hides it.
+pub(super) fn snapshots_at(mount: &Mount, path: &Path) -> Result<Vec<Snapshot>> {
+    let path = mount.point.join(path);
+    let list = |disk: Disk| match disk.mount.device == mount.device {
+        true => Snapshot::all(&disk),
+        false => Ok(Vec::new()),
+    };
+    match Disk::named(&path).and_then(list) {
+        Err(error) if is_no_disk(&error) || path.try_exists().is_ok_and(|exists| !exists) => {
+            Ok(Vec::new())
+        }
+        all => all.with_context(|| encode(&path)),
+    }
 }
 
 /// `None`: it is missing, or a user may have planted it, which must not stop backups.
@@ -308,15 +311,8 @@ impl Store {
         self.write(&snapshot.key(), &sums.encode())
     }
 
-    /// Saves the first checksums of a snapshot, unless another process has, and removes those of
-    /// the disk's deleted snapshots.
+    /// Saves the first checksums of a snapshot, unless another process has.
     pub fn add(&self, snapshot: &Snapshot, sums: &Sums) -> Result<()> {
-        // In this order, so that no file is newer than the list of snapshots.
-        let (mut unused, all) = (self.keys()?, Snapshot::all(&snapshot.disk)?);
-        let Some(first) = all.first() else { return Ok(()) };
-        unused.retain(|key| key.starts_with(&format!("{}-", first.inode)));
-        all.iter().for_each(|snapshot| _ = unused.remove(&snapshot.key()));
-        unused.iter().for_each(|key| self.remove(key));
         let link = |new: &Path, path| match fs::hard_link(new, path) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             linked => linked,

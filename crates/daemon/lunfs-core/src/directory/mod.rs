@@ -353,6 +353,14 @@ impl Directories {
         Box::pin(async move { self.remove_name(dir, name, Removal::File).await.map(drop) })
     }
 
+    /// Like `unlink`, for a caller that does not update the kernel's caches.
+    pub fn delete_file<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
+        Box::pin(async move {
+            let _revoked = self.locks.revoke_files(&[dir]).await;
+            self.unlink(dir, name).await
+        })
+    }
+
     /// Removes an empty directory.
     pub fn rmdir<'a>(&'a self, dir: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move { self.remove_name(dir, name, Removal::Directory).await.map(drop) })

@@ -14,6 +14,7 @@
 //! | `resize` | resizing; returning locks to the disk's user |
 //! | `delete` | dropping layer references |
 //! | `family` | the tree of layers that disks share, read without locks |
+//! | `origins` | the other disks that share the layers of a snapshot |
 //! | `merge` | freeing what deleted snapshots and clones have left |
 //! | `source` | disks that are usable before their data has arrived |
 //! | `read` | reading a snapshot |
@@ -43,6 +44,7 @@ mod family;
 mod layer;
 pub(crate) mod map;
 pub(crate) mod merge;
+pub(crate) mod origins;
 mod read;
 mod resize;
 mod role;
@@ -64,7 +66,7 @@ use tokio::sync::{Mutex, mpsc};
 use self::family::search::ForkIndex;
 use self::merge::RunningMerge;
 use self::source::Fillers;
-use self::space::RecentScan;
+use self::space::RecentScans;
 use crate::base::Base;
 use crate::chain::Chains;
 use crate::data::DataPath;
@@ -105,7 +107,7 @@ pub struct Disks {
     /// Counts the clones that this host has made.
     clones: Cell<u64>,
     forks: ForkIndex,
-    recent_scan: RecentScan,
+    recent_scans: RecentScans,
     fillers: Fillers,
 }
 
@@ -142,7 +144,7 @@ impl Disks {
             merged: RefCell::default(),
             clones: Cell::default(),
             forks: ForkIndex::default(),
-            recent_scan: RecentScan::default(),
+            recent_scans: RecentScans::default(),
             fillers: Fillers::default(),
         })
     }

@@ -9,7 +9,7 @@
 //! Sizes of whole layers are in their inodes. Whatever depends on the overlap of two layers needs a
 //! scan of their maps, which reads about 30 KiB for each GiB of data.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -30,8 +30,9 @@ use crate::map_cache::Recall;
 use crate::types::{Boxed, FileId};
 
 /// How the attempts read: the tree may change under each.
-const ATTEMPTS: [Ask; 4] = [Ask::UnlessRunning, Ask::UnlessRunning, Ask::Always, Ask::Always];
-/// A scan of a family serves its other disks for this multiple of its duration.
+pub(super) const ATTEMPTS: [Ask; 4] =
+    [Ask::UnlessRunning, Ask::UnlessRunning, Ask::Always, Ask::Always];
+/// Scans of families serve their other disks for this multiple of their duration.
 const REUSE_FACTOR: u32 = 4;
 
 /// Which figures of a disk are wanted.
@@ -68,9 +69,13 @@ pub struct DiskStatus {
     pub space: DiskSpace,
 }
 
-/// The last scan of a whole family, so that listing its disks does not repeat it for each.
+/// The last scans of whole families, so that a listing does not repeat one for each disk. They
+/// expire together, because a listing alternates between families.
 #[derive(Default)]
-pub(super) struct RecentScan(RefCell<(Instant, BTreeMap<FileId, Rc<Account>>)>);
+pub(super) struct RecentScans {
+    until: Cell<Instant>,
+    accounts: RefCell<BTreeMap<FileId, Rc<Account>>>,
+}
 
 impl Disks {
     /// Describes a disk, or returns `None` for another file. If another host uses the disk, its
@@ -130,11 +135,7 @@ impl Disks {
             // Without space for it, the pending extents are only missing from the overlaps.
             drop(self.inodes.write_back_earlier(top, Recall::Nothing).await);
         }
-        let mut family = self.family_of(disk, ask).await?;
-        family.fault.take().map_or(Ok(()), Err)?;
-        if family.top_down().len() < family.layers.len() {
-            return Err(Error::damaged(disk.addr.plus(1), "its backing chain has no end"));
-        }
+        let mut family = self.sound_family_of(disk, ask).await?;
         let account = self.account_for(&mut family, disk, figures).await?;
         let (relative, nodes) = (&family.disks[&disk], PeekedTree::new(self, disk));
         let mut attributes = Vec::new();
@@ -187,7 +188,7 @@ impl Disks {
             return Ok(Rc::new(census.account(family, disk)));
         }
         let began = self.device.now();
-        if let Some(account) = self.recent_scan.get(&family.disks[&disk].snapshots, disk, began) {
+        if let Some(account) = self.recent_scans.get(&family.disks[&disk].snapshots, disk, began) {
             return Ok(account);
         }
         let is_shared = !reduced.iter().all(|at| census.needs.is_closed(*at));
@@ -200,25 +201,38 @@ impl Disks {
         census.scan(MapScan::new(self, family, &layers, 0..u64::MAX, false)).await?;
         let account_of = |id: &FileId| (*id, Rc::new(census.account(family, *id)));
         let accounts: BTreeMap<_, _> = census.disks.keys().map(account_of).collect();
-        let (account, now) = (accounts[&disk].clone(), self.device.now());
+        let account = accounts[&disk].clone();
         if is_shared {
-            self.recent_scan.0.replace((now + now.since(began) * REUSE_FACTOR, accounts));
+            self.recent_scans.add(accounts, began, self.device.now());
         }
         Ok(account)
     }
 
     /// Checkpoints a disk that a command has changed, where other hosts read it without its lock.
     pub fn publish(&self, disk: FileId) -> Boxed<'_, Result<()>> {
-        self.recent_scan.0.take();
+        self.recent_scans.accounts.take();
         Box::pin(self.store.with_space(async move || self.chains.publish(disk).await))
     }
 }
 
-impl RecentScan {
+impl RecentScans {
+    /// A second scan of a family drops all others, so no figure is kept for longer than one round
+    /// through the families.
+    fn add(&self, new: BTreeMap<FileId, Rc<Account>>, began: Instant, now: Instant) {
+        let mut accounts = self.accounts.borrow_mut();
+        let is_repeated = new.keys().any(|disk| accounts.contains_key(disk));
+        if began >= self.until.get() || is_repeated || accounts.is_empty() {
+            accounts.clear();
+            self.until.set(began);
+        }
+        accounts.extend(new);
+        self.until.set(self.until.get() + now.since(began) * (1 + REUSE_FACTOR));
+    }
+
     /// The figures of a disk, if they are recent and cover these snapshots.
     fn get(&self, snapshots: &[SnapshotStatus], disk: FileId, now: Instant) -> Option<Rc<Account>> {
-        let (until, accounts) = &*self.0.borrow();
-        let account = accounts.get(&disk).filter(|_| now < *until)?;
+        let accounts = self.accounts.borrow();
+        let account = accounts.get(&disk).filter(|_| now < self.until.get())?;
         let layers: BTreeSet<&FileId> = snapshots.iter().map(|it| &it.layer).collect();
         layers.into_iter().eq(account.1.keys()).then(|| account.clone())
     }

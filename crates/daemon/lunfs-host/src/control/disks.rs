@@ -58,6 +58,7 @@ impl Server {
         let from = DiskVersion { disk, snapshot: snapshot.map(str::as_bytes) };
         let created = self.volume.disks.clone_disk(from, dir.id, &name, new).await;
         let created = created.map_err(|e| self.with_context(source, e))?;
+        self.disk_names.remember(disk, source);
         self.publish(disk).await;
         self.watch_disk(disk, source).await;
         self.exports.serials.assign_new(created.id).await;
@@ -284,9 +285,14 @@ impl Server {
         self.disk_names.remember(disk, path);
         self.admit_data(path, disk, operation, Some(name)).await?;
         let (disks, origin) = (&self.volume.disks, id.map(origin_of).transpose()?);
+        let found = self.find_snapshot(disk, name).await.map_err(|e| self.with_context(path, e))?;
         let deleted = disks.delete_snapshot_from(disk, name.as_bytes(), origin, operation).await;
         deleted.map_err(|e| self.with_context(path, e))?;
         self.sync_disk(disk).await?;
+        if let Some(found) = found {
+            // Last: after a crash or a failure, the next scrub removes them.
+            drop(self.remove_checksums(disk, &found).await);
+        }
         Ok(Done)
     }
 

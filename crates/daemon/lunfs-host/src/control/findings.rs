@@ -80,6 +80,29 @@ impl Server {
         Ok(false)
     }
 
+    pub(super) async fn has_checksums(
+        &self,
+        disk: FileId,
+        snapshot: &SnapshotStatus,
+    ) -> Result<bool> {
+        let Some(dir) = self.checksum_directory().await? else { return Ok(false) };
+        Ok(self.entry_in(dir, &checksum_file(disk, snapshot)).await?.is_some())
+    }
+
+    /// Removes the checksums of a snapshot whose deletion is durable, if it had any.
+    pub(super) async fn remove_checksums(
+        &self,
+        disk: FileId,
+        deleted: &SnapshotStatus,
+    ) -> Result<()> {
+        let Some(dir) = self.checksum_directory().await? else { return Ok(()) };
+        let name = checksum_file(disk, deleted);
+        match self.entry_in(dir, &name).await? {
+            Some(_) => self.volume.dirs.delete_file(dir, name.as_bytes()).await,
+            None => Ok(()),
+        }
+    }
+
     /// `None`: it is missing, or a user may have planted it, which must not stop backups.
     async fn checksum_directory(&self) -> Result<Option<FileId>> {
         let [outer, inner] = DIRECTORY;
@@ -95,9 +118,9 @@ impl Server {
         &self,
         dir: FileId,
         disk: FileId,
-        SnapshotStatus { origin, created, .. }: &SnapshotStatus,
+        snapshot: &SnapshotStatus,
     ) -> Result<Option<bool>> {
-        let name = file_name(disk.addr.0, &id(*origin), (created.seconds, created.nanos));
+        let name = checksum_file(disk, snapshot);
         for _ in 0..READS_MAX {
             let Some(file) = self.entry_in(dir, &name).await? else { return Ok(None) };
             let header = self.volume.data.read(file.id, 0, SOUND_HEADER.len()).await;
@@ -121,4 +144,8 @@ impl Server {
             found => found.map(Some),
         }
     }
+}
+
+fn checksum_file(disk: FileId, SnapshotStatus { origin, created, .. }: &SnapshotStatus) -> String {
+    file_name(disk.addr.0, &id(*origin), (created.seconds, created.nanos))
 }

@@ -94,8 +94,18 @@ impl Server {
 
     /// Lists a batch of the disks and subdirectories in a directory. The `next` cookie is `null` at
     /// the end, and if the directory was removed concurrently.
-    pub(super) async fn disks(&self, path: &str, after: u64, space: bool) -> Outcome<DiskBatch> {
-        let figures = if space { Figures::All } else { Figures::OfDisk };
+    pub(super) async fn disks(
+        &self,
+        path: &str,
+        after: u64,
+        space: bool,
+        is_brief: bool,
+    ) -> Outcome<DiskBatch> {
+        let figures = match (space, is_brief) {
+            (true, _) => Figures::All,
+            (false, false) => Figures::OfDisk,
+            (false, true) => Figures::OfLayers,
+        };
         self.disks_in(path, self.find(path).await, after, Detail::Root(figures)).await
     }
 

@@ -22,8 +22,9 @@ use tokio::task;
 
 use super::damaged::Deletion;
 use super::error::{Outcome, respond};
-use super::jobs::{DiskNames, Fills, Jobs, NewDisk, Transfers};
+use super::jobs::{Fills, Jobs, NewDisk, Transfers};
 use super::offload::Doubts;
+use super::paths::DiskNames;
 use super::watchlist::Pending;
 use super::{Reports, group, keepalive};
 use crate::array::{Array, Firmware};
@@ -314,8 +315,8 @@ impl Server {
             Request::Disk { path, space } => {
                 respond::<request::Disk>(self.disk(&path, space).await)
             }
-            Request::Disks { path, after, space } => {
-                respond::<request::Disks>(self.disks(&path, after, space).await)
+            Request::Disks { path, after, space, is_brief } => {
+                respond::<request::Disks>(self.disks(&path, after, space, is_brief).await)
             }
             Request::CreateDisk { path, size } => {
                 respond::<request::CreateDisk>(self.create_disk(&path, size, owner).await)
@@ -456,6 +457,9 @@ impl Server {
             }
             Request::Ancestors { path, snapshot, origin } => {
                 respond::<request::Ancestors>(self.ancestors(&path, &snapshot, &origin).await)
+            }
+            Request::Origins { path, snapshot } => {
+                respond::<request::Origins>(self.origins(&path, &snapshot).await)
             }
             Request::Extents { inode, since, from } => {
                 respond::<request::Extents>(self.extents(inode, since, from).await)

@@ -84,6 +84,7 @@ impl Request {
             | Request::GiveUpSource { .. }
             | Request::Extents { .. }
             | Request::Ancestors { .. }
+            | Request::Origins { .. }
             | Request::ReportTransfer { .. }
             | Request::GuestLoad
             | Request::Locate { .. }
@@ -121,6 +122,7 @@ impl Request {
                     | Request::SourceOf { .. }
                     | Request::Extents { .. }
                     | Request::Ancestors { .. }
+                    | Request::Origins { .. }
                     | Request::Locate { .. }
                     | Request::Disks { .. }
             )
@@ -199,6 +201,7 @@ impl Request {
             | Request::History { .. }
             | Request::Extents { .. }
             | Request::Ancestors { .. }
+            | Request::Origins { .. }
             | Request::ReportTransfer { .. }
             | Request::GuestLoad
             | Request::Locate { .. }

@@ -29,6 +29,16 @@ impl Disks {
         Ok(family)
     }
 
+    /// Like `family_of`, but fails unless each of its chains was read to its end.
+    pub(in crate::vdisk) async fn sound_family_of(&self, disk: FileId, ask: Ask) -> Result<Family> {
+        let mut family = self.family_of(disk, ask).await?;
+        family.fault.take().map_or(Ok(()), Err)?;
+        if family.top_down().len() < family.layers.len() {
+            return Err(Error::damaged(disk.addr.plus(1), "its backing chain has no end"));
+        }
+        Ok(family)
+    }
+
     /// Adds those of `disks` that were not looked for yet, and are readable disks with a name.
     pub(in crate::vdisk) async fn add_disks(
         &self,

@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use lunfs_format::Layer;
 use tokio::sync::Mutex;
 
 use super::peek::Ask;
@@ -15,8 +16,9 @@ use super::read::READS_MAX;
 use super::{Family, Member};
 use crate::env::Instant;
 use crate::error::{Kind, Result};
-use crate::types::{FileId, FileKind};
+use crate::types::{Boxed, FileId, FileKind};
 use crate::vdisk::Disks;
+use crate::vdisk::origins::Fork;
 
 /// The pause after a search, relative to its duration.
 const PAUSE_FACTOR: u32 = 4;
@@ -24,13 +26,54 @@ const PAUSE_FACTOR: u32 = 4;
 /// The result of the last search.
 #[derive(Default)]
 pub(in crate::vdisk) struct ForkIndex {
-    /// For each layer with several children: the nearest disks above it.
-    disks: RefCell<BTreeMap<FileId, BTreeSet<FileId>>>,
+    /// By each layer with several children.
+    found: RefCell<BTreeMap<FileId, IndexedFork>>,
     not_before: Cell<Instant>,
     searching: Mutex<()>,
 }
 
+#[derive(Clone, Default)]
+struct IndexedFork {
+    /// As the search has read it.
+    layer: Layer,
+    /// The nearest disks above it.
+    disks: BTreeSet<FileId>,
+}
+
 impl Disks {
+    /// Up to `max` of the nearest disks above a fork. The volume is searched only if the last
+    /// search has found fewer, and the fork has changed since.
+    pub fn disks_above(&self, fork: Fork, max: usize) -> Boxed<'_, Result<Vec<FileId>>> {
+        Box::pin(async move {
+            let _operation = self.lifecycle.operation()?;
+            let _searching = self.forks.searching.lock().await;
+            let is_current =
+                self.forks.found.borrow().get(&fork.id).is_some_and(|old| old.layer == fork.layer);
+            let known = self.indexed_above(fork.id, max).await?;
+            if is_current || known.len() == max {
+                return Ok(known);
+            }
+            self.renew_index().await?;
+            self.indexed_above(fork.id, max).await
+        })
+    }
+
+    /// Leaves out the disks that were deleted after the search, and damaged ones.
+    async fn indexed_above(&self, fork: FileId, max: usize) -> Result<Vec<FileId>> {
+        let indexed = self.forks.found.borrow().get(&fork).cloned().unwrap_or_default();
+        let mut found = Vec::new();
+        for disk in indexed.disks {
+            if found.len() == max {
+                break;
+            }
+            match self.peek(disk, Ask::Never).await {
+                Err(e) if matches!(e.kind, Kind::Stale | Kind::Corrupt) => {}
+                peeked => found.extend((peeked?.inode.nlink > 0).then_some(disk)),
+            }
+        }
+        Ok(found)
+    }
+
     /// Adds the disks that reach `layer`, as far as they can be found.
     pub(in crate::vdisk) async fn add_readers(
         &self,
@@ -55,7 +98,8 @@ impl Disks {
             let mut disks = Vec::new();
             for id in &open {
                 disks.extend(family.layers[id].layer.disk.map(FileId::from));
-                disks.extend(self.forks.disks.borrow().get(id).into_iter().flatten());
+                let index = self.forks.found.borrow();
+                disks.extend(index.get(id).into_iter().flat_map(|fork| &fork.disks));
             }
             self.add_disks(family, &disks, Ask::UnlessRunning).await?;
             let last_child = |id| family.layers[id].unknown_children()?.only_child();
@@ -73,18 +117,24 @@ impl Disks {
 
     async fn search_if_due(&self) -> Result<()> {
         let _searching = self.forks.searching.lock().await;
-        let began = self.device.now();
-        if began >= self.forks.not_before.get() {
-            let found = self.search().await?;
-            self.forks.disks.replace(found);
-            let now = self.device.now();
-            self.forks.not_before.set(now + now.since(began) * PAUSE_FACTOR);
+        if self.device.now() >= self.forks.not_before.get() {
+            self.renew_index().await?;
         }
         Ok(())
     }
 
+    /// The caller holds `searching`.
+    async fn renew_index(&self) -> Result<()> {
+        let began = self.device.now();
+        let found = self.search().await?;
+        self.forks.found.replace(found);
+        let now = self.device.now();
+        self.forks.not_before.set(now + now.since(began) * PAUSE_FACTOR);
+        Ok(())
+    }
+
     /// Reads all directories, and all disks in them.
-    async fn search(&self) -> Result<BTreeMap<FileId, BTreeSet<FileId>>> {
+    async fn search(&self) -> Result<BTreeMap<FileId, IndexedFork>> {
         let (root, mut index) = (FileId::root(&self.sb), BTreeMap::new());
         let (mut seen, mut next) = (BTreeSet::from([root]), vec![(root, 0)]);
         while let Some((dir, after)) = next.pop() {
@@ -112,10 +162,12 @@ impl Disks {
     }
 }
 
-fn note_forks(family: &Family, index: &mut BTreeMap<FileId, BTreeSet<FileId>>) {
+fn note_forks(family: &Family, index: &mut BTreeMap<FileId, IndexedFork>) {
     for (id, fork) in family.layers.iter().filter(|(_, member)| member.layer.children > 1) {
         let nearest = fork.children.iter().flat_map(|id| family.above(*id, Member::is_unnamed));
         let disks = nearest.filter_map(|id| Some(family.owners.get(&id)?.disk));
-        index.entry(*id).or_default().extend(disks);
+        let indexed = index.entry(*id).or_default();
+        indexed.layer = fork.layer;
+        indexed.disks.extend(disks);
     }
 }

@@ -1,8 +1,6 @@
 //! The job that merges the layers of a disk's deleted snapshots. The core does the work, on request
 //! or in the background. It can stop after any step, and any host can resume it.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use lunfs_api::reply::{Job, JobKind};
@@ -15,25 +13,7 @@ use crate::control::disks::id;
 use crate::control::error::Outcome;
 use crate::control::server::Server;
 
-const NAMES_MAX: usize = 256;
 const RESUMES: &str = "the disk and its snapshots are intact, and merging resumes by itself";
-
-/// The paths by which snapshots were last deleted: the core knows a disk only by its ID.
-#[derive(Default)]
-pub(in crate::control) struct DiskNames(RefCell<VecDeque<(FileId, String)>>);
-
-impl DiskNames {
-    pub fn remember(&self, disk: FileId, path: &str) {
-        let mut names = self.0.borrow_mut();
-        names.retain(|(known, _)| *known != disk);
-        names.push_front((disk, path.into()));
-        names.truncate(NAMES_MAX);
-    }
-
-    fn of(&self, disk: FileId) -> Option<String> {
-        self.0.borrow().iter().find(|(known, _)| *known == disk).map(|(_, path)| path.clone())
-    }
-}
 
 impl Server {
     /// Starts the job for a disk that no other host uses.

@@ -44,7 +44,6 @@ use super::watchlist::Pending;
 
 pub(super) use self::create::NewDisk;
 pub(super) use self::fill::{Fills, decode_description};
-pub(super) use self::merge::DiskNames;
 pub(super) use self::transfer::Transfers;
 
 /// Jobs that requests may have running at once.
