@@ -264,8 +264,8 @@ impl Server {
         request: Request,
         owner: Owner,
     ) -> (Response, Option<oneshot::Sender<()>>) {
-        let is_read_only = self.is_read_only();
-        if is_read_only && request.changes_files() {
+        // In this order: the mount table has a line for each file export.
+        if request.changes_files() && self.is_read_only() {
             let point = self.mount.point.display();
             let why = format!("{point} is mounted read-only; nothing was done");
             return (Response::error(ErrorKind::ReadOnly, why), None);
@@ -425,7 +425,7 @@ impl Server {
                     since,
                     queues,
                     socket: PathBuf::from(decode(&socket)),
-                    read_only: read_only || is_read_only,
+                    read_only: read_only || self.is_read_only(),
                     shared,
                     raw,
                     incoming,
