@@ -550,7 +550,8 @@ my sub is_common {
 # Removes the loop devices of a file and of its export. One that is in use ends at its last close:
 # returns the file that has such a device, if any.
 my sub detach_loop_devices {
-    return lunfs_json('detach', '--loop', $_[0])->{remaining}[0]{path};
+    my ($remaining) = lunfs_json('detach', '--loop', $_[0])->{remaining}->@*;
+    return $remaining && decode_path($remaining->{path});
 }
 
 # File exports
@@ -558,7 +559,7 @@ my sub detach_loop_devices {
 # Proxmox VE takes a killed QEMU for stopped while that still frees its memory, and a container while
 # the last writes of its loop device are flushed.
 my sub names_leaving_guest {
-    return !-e "/sys/block/$1/loop" if $_[0] =~ m!the loop device /dev/(loop\d+) on this host!;
+    return 1 if $_[0] =~ m!the loop device /dev/loop\d+ on this host!;
     my ($pid) = $_[0] =~ /the VM of process (\d+) \(/ or return 0;
     return !readlink("/proc/$pid/exe");
 }
@@ -587,6 +588,8 @@ my sub attach {
         return names_leaving_guest($@) ? $@ : die $@;
     });
     warn "'$volname' is attached through the mount: $attached->{warning}\n" if $attached->{warning};
+    warn "'$volname': $attached->{device_warning}\n" if $attached->{device_warning};
+    return { %$attached, path => decode_path($attached->{path}) } if $attached->{device};
     $path = $attached->{path} =~ /^\Q$EXPORTS/ ? "$EXPORTS$name" : file_of($class, $scfg, $volname);
     return { %$attached, path => $path };
 }
@@ -1215,11 +1218,16 @@ my sub attach_container {
     my ($mount_point, $root) = (arguments_of('__mountpoint_mount') // [])->@*;
     my $name = name_of($scfg, $volname);
     if (!$root || !($scfg->{'lunfs-export'} // 1)) {
-        # A device that was never mounted would keep e2fsck out.
-        return (detach_loop_devices($name) // '') =~ /^\Q$EXPORTS/ ? "$EXPORTS$name" : $file;
+        # A device that was never mounted would keep e2fsck out. But during a start, another
+        # container may be about to mount one.
+        return (!$root || is_exported($name)) && detach_loop_devices($name) || $file;
     }
     my @read_only = $mount_point->{ro} || is_common($class, $volname) ? '--read-only' : ();
-    return attach($class, $scfg, $volname, 'raw', '--loop', @read_only)->{path};
+    my $attach = sub { attach($class, $scfg, $volname, 'raw', '--loop', @read_only)->{path} };
+    my $path = eval { $attach->() };
+    die $@ if !$path && $@ !~ /with other options/;
+    # A brief mount may have left a device with the other mode.
+    return $path // detach_loop_devices($name) // $attach->();
 }
 
 sub map_volume {

@@ -11,7 +11,7 @@ use lunfs_harness::{Fixture, problems, wait_until};
 use lunfs_needs::test_needs;
 use lunfs_sys::loop_device::AttachedLoop;
 
-use crate::lines::{ok, refused};
+use crate::lines::{View, ok, refused};
 
 /// Each file is rewritten in turn.
 const FILES: u32 = 32;
@@ -207,4 +207,46 @@ fn the_device_of_a_hung_volume_delays_no_other() {
     ok(&fixtures[0], "lunfs detach a/d");
     assert!(outcome.is_ok());
     assert_eq!(devices(&fixtures[1]), [""; 0]);
+}
+
+/// A shared disk got a writable device for each of its names, and `detach` found only its own.
+#[test_needs(fuse, loop_device, linux_6_9)]
+fn all_names_of_a_disk_lead_to_its_device() {
+    let fixture = Fixture::new("device-names");
+    let _a = fixture.mount("a");
+    ok(&fixture, "mkdir a/old; lunfs disk create a/old/d --size 8M; lunfs disk share a/old/d");
+    let device = ok(&fixture, "ln -s a/old/d link; lunfs attach a/old/d --loop");
+    assert_eq!(ok(&fixture, "lunfs attach link --loop"), device);
+    assert_eq!(ok(&fixture, "mv a/old a/new; lunfs attach a/new/d --loop"), device);
+    ok(&fixture, "mkdir a/old; lunfs disk create a/old/d --size 8M; lunfs detach --loop a/old/d");
+    assert_eq!(devices(&fixture), [device], "it is not that of the new disk");
+    ok(&fixture, "lunfs detach a/new/d");
+    assert_eq!(devices(&fixture), [""; 0]);
+
+    let _view = View::of(&fixture, "a/new");
+    let device = ok(&fixture, "losetup --find --show view/d");
+    assert_eq!(ok(&fixture, "lunfs attach a/new/d --loop 2>/dev/null"), device);
+    ok(&fixture, "lunfs detach a/new/d");
+    assert_eq!(devices(&fixture), [""; 0]);
+}
+
+#[test_needs(fuse, loop_device, linux_6_9)]
+fn a_device_whose_disk_another_host_has_written_is_not_returned() {
+    let fixture = Fixture::new("refused-device");
+    let mut a = fixture.mount("a");
+    let _b = fixture.mount("b");
+    ok(&fixture, "lunfs disk create a/d --size 8M");
+    let write = "dd if=/dev/urandom bs=4k count=1 conv=fsync status=none";
+    let device = ok(&fixture, "lunfs attach a/d --loop");
+    ok(&fixture, &format!("{write} of={device}"));
+    rustix::process::kill_process(a.daemon().unwrap(), rustix::process::Signal::KILL).unwrap();
+    a.wait_for_exit();
+    ok(
+        &fixture,
+        &format!("lunfs unmount a; {write} of=$(lunfs attach b/d --loop); lunfs detach b/d"),
+    );
+    let _a = fixture.mount("a");
+    wait_until("its refusal", || problems(&fixture, "a").contains(&"guest_refused".into()));
+    refused(&fixture, "lunfs attach a/d --loop", &format!("{device}, which has lost access to it"));
+    ok(&fixture, "lunfs detach a/d; lunfs attach a/d --loop; lunfs detach a/d");
 }

@@ -78,6 +78,16 @@ subtest 'a disk that is mounted through the mount keeps its one loop device' => 
     pve('vdisk_free', $volid);
 };
 
+subtest 'a device that was never mounted does not prevent a read-only mount' => sub {
+    plan skip_all => 'needs Linux 6.9' if !$has_exports;
+    my ($volid, $root) = new_container();
+    lunfs('attach', path_of($volid), '--loop');
+    my $path = __mountpoint_mount({ volume => $volid, ro => 1 }, $root);
+    is(output_of('blockdev', '--getro', query_loopdev($path)), 1, 'it is replaced');
+    stop_container($volid, $root);
+    pve('vdisk_free', $volid);
+};
+
 subtest 'containers on two nodes read one disk' => sub {
     my ($volid) = new_container();
     my %roots = map { $_ => tempdir(CLEANUP => 1) } $volid, on_n2($volid);

@@ -74,6 +74,13 @@ fn of_state(export: &Export) -> Option<Problem> {
              repeat an unfinished `lunfs disk move`"
                 .into(),
         ),
+        ExportState::GuestRefused if export.loop_device.is_some() => (
+            Level::Critical,
+            "guest_refused",
+            "has a loop device that gets I/O errors, since its cache may not match the disk",
+            "unmount the device, which `lunfs export list` names, and run `lunfs detach FILE`"
+                .into(),
+        ),
         ExportState::GuestRefused => (
             Level::Critical,
             "guest_refused",

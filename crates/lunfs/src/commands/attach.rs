@@ -11,7 +11,7 @@ use lunfs_client::failure::require;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_vm::attach::attachment::Content;
-use lunfs_vm::attach::loop_device::{FoundDevice, LoopRequest};
+use lunfs_vm::attach::loop_device::{Device, LoopRequest};
 use lunfs_vm::attach::{self, AttachRequest, Attached};
 
 /// Command-line arguments of `attach`.
@@ -84,6 +84,8 @@ record! {
         pub announced: bool,
         /// The loop device; null without `--loop`, or without an export.
         pub device: Option<String>,
+        /// Why that device would not survive the daemon of its export; null otherwise.
+        pub device_warning: Option<String>,
     }
 
     /// The output of `detach --json`.
@@ -127,12 +129,21 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         true => attach::loop_device::attach(&request, wanted)?,
         false => attach::attach(&request)?,
     };
-    let device = device.map(|device| encode(device.node()));
+    let is_unprotected = device.as_ref().is_some_and(|device| device.is_unprotected);
+    let device = device.map(|device| encode(device.attachment.node()));
+    let device_warning = device.as_ref().filter(|_| is_unprotected).map(|device| {
+        format!(
+            "{device} would not survive a crash of the daemon, prevents its restart, and stays \
+             until `lunfs detach`. Detach it, run `lunfs restart` if the daemon is older than this \
+             command, and attach it again"
+        )
+    });
     if options.json {
-        out::json(Output { path, warning, announced: is_announced, device });
+        out::json(Output { path, warning, announced: is_announced, device, device_warning });
         return Ok(ExitCode::SUCCESS);
     }
     warning.iter().for_each(|why| errln!("{path} is attached through the mount: {why}"));
+    device_warning.iter().for_each(|warning| errln!("{warning}"));
     if occasion.is_some() && !is_announced {
         errln!("the daemon is too old for --vm: run `lunfs restart`");
     }
@@ -144,8 +155,8 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
 pub fn detach(Detach { path, only_loop, json }: &Detach) -> Result<ExitCode> {
     let remaining =
         if *only_loop { attach::loop_device::detach(path)? } else { attach::detach(path)? };
-    let describe = |FoundDevice { device, file }| RemainingDevice {
-        device: encode(device.node()),
+    let describe = |Device { attachment, file, .. }| RemainingDevice {
+        device: encode(attachment.node()),
         path: encode(file),
     };
     let remaining = Vec::from_iter(remaining.into_iter().map(describe));

@@ -21,6 +21,13 @@ use super::{Detached, hooks, kill_with_damaged_journal, overwrite_block, words};
 /// Keys that an image file cannot show: command, key, and why. A final dot means all keys inside.
 const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("export file", "not_yet", "image locks tell that to its clients"),
+    ("export file", "loop_device", "a new export has none"),
+    ("export nbd", "loop_device", "only a file export has one"),
+    ("export vhost-user-blk", "loop_device", "only a file export has one"),
+    ("export all", "exports[].loop_device", "needs a loop device"),
+    ("export list", "exports[].loop_device", "needs a loop device"),
+    ("exports", "exports[].loop_device", "needs a loop device"),
+    ("detach", "remaining[].", "needs a loop device"),
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
     ("format", "assumptions.", "needs an array"),

@@ -128,6 +128,12 @@ requests! {
         /// A serial, or an absolute path.
         key: String,
     } -> Vec<reply::Export>,
+    /// List the exports of a file under any of its names, without those of its snapshots. A daemon
+    /// that knows this request also knows loop devices as clients.
+    ExportsOf {
+        /// The file.
+        path: String,
+    } -> Vec<reply::Export>,
     /// Remove the export at a socket, or all exports of a file.
     Unexport {
         /// The socket, as listed by `Exports`.

@@ -22,7 +22,7 @@ const DIRECT_IO: u32 = 16;
 /// number is the argument: `_IO('L', 0xf5)`, which Linux does not use. All versions share it.
 pub const PASS_HANDLE: u32 = 0x4cf5;
 const SECTOR: u64 = 512;
-/// Another process may take a free device first.
+/// For requests that may fail by chance, as when another process takes a free device first.
 const ATTEMPTS: u32 = 64;
 
 /// `struct loop_config`, with its `loop_info64`.
@@ -74,7 +74,9 @@ impl AttachedLoop {
         };
         for _ in 0..ATTEMPTS {
             let number = control(&devices, GET_FREE, 0)?.cast_unsigned();
-            let node = File::options().read(true).write(true).open(format!("/dev/loop{number}"))?;
+            let path = format!("/dev/loop{number}");
+            let node = File::options().read(true).write(true).open(&path);
+            let node = node.map_err(|error| io::Error::other(format!("{path}: {error}")))?;
             // SAFETY: the kernel reads a `loop_config`, whose layout `configuration` has.
             match checked(unsafe { libc::ioctl(node.as_raw_fd(), CONFIGURE, &configuration) }) {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
@@ -143,8 +145,19 @@ impl AttachedLoop {
 
     /// Gives it the current size of its file.
     pub fn grow(self) -> io::Result<()> {
-        // Older kernels take the size from their cache, which the first request fills.
-        self.with_node(|node| backing_id(node).and(control(node, SET_CAPACITY, 0)).map(drop))
+        self.with_node(|node| {
+            let before = attribute(self.number, "size")?;
+            // Older kernels take the size from their cache, which this fills.
+            backing_id(node)?;
+            for _ in 0..ATTEMPTS {
+                control(node, SET_CAPACITY, 0)?;
+                // Newer ones ask the file again, and take an error for the size 0.
+                if attribute(self.number, "size")? >= before {
+                    return Ok(());
+                }
+            }
+            Err(io::Error::other("its file does not tell its size"))
+        })
     }
 
     /// Does nothing if the attachment has ended. While the node is open, no other takes its place.

@@ -21,10 +21,9 @@ use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::finish;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::FILE_EXPORTS;
-use lunfs_sys::loop_device::AttachedLoop;
 
 use self::attachment::{Attachment, Content};
-use self::loop_device::FoundDevice;
+use self::loop_device::Device;
 
 /// A file that a VM is about to open.
 #[derive(Clone, Copy)]
@@ -48,7 +47,7 @@ pub struct Attached {
     /// The daemon has taken the announcement, which one of 0.4.0 cannot.
     pub is_announced: bool,
     /// The loop device, if one was asked for and the file has or got one.
-    pub device: Option<AttachedLoop>,
+    pub device: Option<Device>,
 }
 
 /// Announces the VM, and starts the exports. Only a refused VM is a failure.
@@ -91,11 +90,11 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
 
 /// Removes the loop devices, withdraws an announcement, and ends the export. That fails while the
 /// export has clients. Returns the devices on the mount's file that are still in use.
-pub fn detach(path: &Path) -> Result<Vec<FoundDevice>> {
+pub fn detach(path: &Path) -> Result<Vec<Device>> {
     let remaining = loop_device::detach(path)?;
     let path = &resolve::name(path);
-    if let Some(used) = remaining.iter().find(|found| found.file.starts_with(FILE_EXPORTS)) {
-        let node = used.device.node();
+    if let Some(used) = remaining.iter().find(|device| device.is_on_export) {
+        let node = used.attachment.node();
         refuse!(
             Busy,
             "{} is in use through the loop device {}, which ends with its last user: unmount it",

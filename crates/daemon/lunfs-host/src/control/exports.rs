@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use lunfs_api::reply::{Done, NewExport, Unexported};
+use lunfs_api::reply::{Done, Export, NewExport, Unexported};
 use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::FileId;
 use lunfs_core::range_lock::is_of_daemon;
@@ -37,6 +37,10 @@ impl Server {
             self.find_disk(&order.path).await?;
         }
         Ok(self.exports.start(file, order).await?)
+    }
+
+    pub(super) async fn exports_of(&self, path: &str) -> Outcome<Vec<Export>> {
+        Ok(self.exports.check_and_list_of(self.find(path).await?).await)
     }
 
     pub(super) async fn listen_again(&self, socket: &str) -> Outcome<Done> {

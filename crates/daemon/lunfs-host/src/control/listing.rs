@@ -236,7 +236,7 @@ fn conditions(state: DiskState) -> Vec<reply::DiskCondition> {
             .user
             .as_ref()
             .map(|user| user.pid)
-            .filter(|pid| *pid > 0 && !fact.is_of_loop_device()),
+            .filter(|pid| *pid > 0 && fact.loop_device().is_none()),
         host: fact.user.and_then(|user| user.name),
     };
     state.facts.into_iter().filter(|it| it.condition != Condition::Ordinary).map(describe).collect()

@@ -309,6 +309,9 @@ impl Server {
             Request::FindExports { key } => {
                 Response::ok::<request::FindExports>(&self.exports.find(&key))
             }
+            Request::ExportsOf { path } => {
+                respond::<request::ExportsOf>(self.exports_of(&path).await)
+            }
             Request::Exports => {
                 Response::ok::<request::Exports>(&self.exports.check_and_list().await)
             }

@@ -311,7 +311,7 @@ impl Export {
         if let Some(device) = self.loop_device() {
             let node = encode(device.node());
             return format!(
-                "the loop device {node} on the export of {label} (lunfs detach ends it)"
+                "the loop device {node} is on the export of {label} (lunfs detach ends it)"
             );
         }
         let clients = self.clients_label();

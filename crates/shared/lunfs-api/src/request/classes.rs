@@ -68,6 +68,7 @@ impl Request {
             | Request::ResizeDiskFrom { .. }
             | Request::ListenAgain { .. }
             | Request::FindExports { .. }
+            | Request::ExportsOf { .. }
             | Request::DirectoryPath { .. }
             | Request::StartProvision { .. }
             | Request::StartAnchor { .. }
@@ -113,6 +114,7 @@ impl Request {
                     | Request::Export { .. }
                     | Request::Unexport { .. }
                     | Request::ListenAgain { .. }
+                    | Request::ExportsOf { .. }
                     | Request::Serial { .. }
                     | Request::Changes { .. }
                     | Request::Map { .. }
@@ -187,6 +189,7 @@ impl Request {
             | Request::Export { .. }
             | Request::Exports
             | Request::ListenAgain { .. } | Request::FindExports { .. }
+            | Request::ExportsOf { .. }
             | Request::DirectoryPath { .. }
             | Request::ReportImport { .. }
             | Request::Unexport { .. }

@@ -54,17 +54,25 @@ impl Fact {
         self.user.as_ref().is_some_and(|user| user.is_local)
     }
 
-    /// Whether a loop device causes it.
-    pub fn is_of_loop_device(&self) -> bool {
-        self.user.as_ref().is_some_and(|user| loop_client::device_of(user.pid.into()).is_some())
+    /// The number of the loop device that causes it, if one does.
+    pub fn loop_device(&self) -> Option<u32> {
+        loop_client::device_of(self.user.as_ref()?.pid.into())
     }
 
     /// What ends it, for the disk at this path. It may be empty.
     pub fn remedy(&self, path: &str) -> String {
-        if self.is_of_loop_device() && self.condition != Condition::GuestWaits {
-            return format!("Unmount that device, and run `lunfs detach {path}` on its host");
+        match (self.loop_device(), self.condition) {
+            // Its export may be gone, through which `lunfs detach` would find it.
+            (Some(number), Condition::GuestWaits) => {
+                format!(
+                    "Unmount that device. If it stays, run `losetup -d /dev/loop{number}` there"
+                )
+            }
+            (Some(_), _) => {
+                format!("Run `lunfs detach {path}` there, once that device is unmounted")
+            }
+            (None, condition) => condition.remedy(path),
         }
-        self.condition.remedy(path)
     }
 
     /// The fact for people. `name_of` names a process of this machine.
@@ -79,7 +87,7 @@ impl Fact {
         if cause.contains("HOST") {
             return cause.replace("HOST", &host);
         }
-        if self.is_of_loop_device() {
+        if self.loop_device().is_some() {
             let device = format!("{} on {host}", loop_client::label((*pid).into()));
             return cause.replace("the VM of ", "").replace("PROCESS", &device);
         }

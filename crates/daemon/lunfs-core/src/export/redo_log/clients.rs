@@ -12,6 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use lunfs_format::Holder;
+use lunfs_rules::loop_client;
 
 use super::header::{Entries, Header};
 use super::{DeadLog, LogLocation, RedoLog, State};
@@ -179,10 +180,10 @@ impl State {
             for client in &waiting {
                 tracing::warn!(
                     event = "export",
-                    "{}: another client writes to a disk whose VM (process {}) has not \
+                    "{}: another client writes to a disk whose VM ({}) has not \
                      reconnected and is refused from now on: stop this VM",
                     location.path.display(),
-                    client.pid
+                    loop_client::label(client.pid)
                 );
             }
             self.header.refused.extend(waiting.iter().chain(&header.refused));

@@ -41,6 +41,17 @@ impl Exports {
     /// Like `list`, with the current state of each export. A slow LUN does not delay it for long.
     pub async fn check_and_list(&self) -> Vec<reply::Export> {
         let all = self.list.borrow().clone();
+        self.check_and_describe(&all).await
+    }
+
+    /// The same for the exports that serve a file itself.
+    pub async fn check_and_list_of(&self, file: FileId) -> Vec<reply::Export> {
+        let mut all = self.list.borrow().clone();
+        all.retain(|export| export.id == file && !export.saved.is_of_snapshot());
+        self.check_and_describe(&all).await
+    }
+
+    async fn check_and_describe(&self, all: &[Rc<Export>]) -> Vec<reply::Export> {
         all.iter().for_each(Export::spawn_check);
         let limit = if self.volume.is_lease_expired() { Duration::ZERO } else { CHECK_MAX };
         let entries = all.iter().map(async |export| {
