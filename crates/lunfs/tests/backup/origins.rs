@@ -101,3 +101,27 @@ fn checksums_are_removed_with_their_snapshot() {
     flip(&site, "a/d@t", 5000);
     site.refused("lunfs send a/d@t >stream", "is damaged at 0");
 }
+
+/// The search of the volume had noted only the disks next to each shared layer.
+#[test_needs(fuse)]
+fn a_clone_is_compared_with_a_clone_of_a_later_snapshot() {
+    let site = Site::new("later");
+    site.ok(&format!(
+        "{DISK}; lunfs clone a/d@s a/vm; lunfs snapshot create a/d@t; lunfs clone a/d@t a/later
+        lunfs snapshot create a/later@s; lunfs send a/later@s >stream"
+    ));
+    flip(&site, "a/vm", 5000);
+    site.refused("lunfs disk copy a/vm a/copy", "is damaged at 0");
+}
+
+#[test_needs(fuse)]
+fn a_sibling_stands_in_for_a_template_whose_checksums_are_lost() {
+    let site = Site::new("lost");
+    site.ok(&format!(
+        "{DISK}; lunfs scrub a; template=$(ls a/.lunfs/scrub/[0-9]*); lunfs clone a/d@s a/vm
+        lunfs clone a/d@s a/sibling; lunfs snapshot create a/sibling@s
+        lunfs send a/sibling@s >stream; : >$template"
+    ));
+    flip(&site, "a/vm", 5000);
+    site.refused("lunfs disk copy a/vm a/copy", "is damaged at 0");
+}

@@ -4,13 +4,11 @@
 //! deleted.
 
 use std::cmp::Reverse;
-use std::path::PathBuf;
 
 use anyhow::Result;
 use lunfs_api::request;
 use lunfs_api::transfer::{Role, RoleKind, Version};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::is_too_old;
 use lunfs_sys::text::decode;
 
 use super::store::{Snapshot, Store, ancestry, are_lost, each_disk, snapshots_at, with_ids};
@@ -30,13 +28,21 @@ pub(super) enum Among {
 impl Store {
     /// The nearest originals of a version that have checksums, nearest first.
     pub fn originals(&self, disk: &Disk, version: &Version) -> Result<Vec<Snapshot>> {
-        let all = self.originals_where(disk, version, Among::Origins, Store::has)?;
         let mut found = Vec::new();
-        for original in all.into_iter().take(COMPARED_MAX) {
-            match self.load(&original) {
-                // That says nothing about the clone.
-                Err(error) if are_lost(&error) => {}
-                sums => found.extend(sums?.map(|_| original)),
+        for among in [Among::Origins, Among::All] {
+            let mut has_lost_some = false;
+            found.clear();
+            let all = self.originals_where(disk, version, among, Store::has)?;
+            for original in all.into_iter().take(COMPARED_MAX) {
+                match self.load(&original) {
+                    // That says nothing about the clone.
+                    Err(error) if are_lost(&error) => has_lost_some = true,
+                    sums => found.extend(sums?.map(|_| original)),
+                }
+            }
+            // The daemon has counted on those checksums, and named no stand-in for them.
+            if !has_lost_some {
+                break;
             }
         }
         Ok(found)
@@ -57,7 +63,7 @@ impl Store {
         let own = disk.history()?.inode;
         let mut ancestors = Vec::new();
         let mut relatives = Vec::new();
-        let mut visit = |all: Result<Vec<Snapshot>>| {
+        let visit = |all: Result<Vec<Snapshot>>| {
             let mut wanted = Vec::new();
             // A disk that cannot be listed must not stop the backups of all others.
             for other in all.into_iter().flatten().filter(|other| other.inode != own) {
@@ -77,22 +83,25 @@ impl Store {
             }
             Ok(())
         };
-        match origins(disk, version, among)? {
-            Some(paths) => paths.iter().try_for_each(|path| visit(snapshots_at(&self.mount, path))),
+        match self.origins(disk, version, among) {
+            Some(origins) => origins.into_iter().map(Ok).try_for_each(visit),
             None => each_disk(&self.mount, visit),
         }?;
         ancestors.sort_by_key(|ancestor| Reverse(ancestor.version.created));
         relatives.sort_by_key(|relative| relative.version.created);
         Ok([ancestors, relatives].concat())
     }
-}
 
-/// `None`: all disks must be asked.
-fn origins(disk: &Disk, version: &Version, among: Among) -> Result<Option<Vec<PathBuf>>> {
-    let Among::Origins = among else { return Ok(None) };
-    match disk.call(request::Origins { path: disk.path(), snapshot: version.name.clone() }) {
-        Err(error) if is_too_old(&error) => Ok(None),
-        paths => Ok(Some(paths?.iter().map(|path| decode(path).into()).collect())),
+    /// The snapshots of each origin. `None`: all disks must be asked, because the daemon is too old,
+    /// or an origin is of no use. That search passes over the disks that are damaged.
+    fn origins(&self, disk: &Disk, version: &Version, among: Among) -> Option<Vec<Vec<Snapshot>>> {
+        let Among::Origins = among else { return None };
+        let request = request::Origins { path: disk.path(), snapshot: version.name.clone() };
+        let usable = |path: &String| {
+            let all = snapshots_at(&self.mount, decode(path).as_ref()).ok()?;
+            all.first().is_none_or(|first| !has_left(&first.disk)).then_some(all)
+        };
+        disk.call(request).ok()?.iter().map(usable).collect()
     }
 }
 

@@ -285,7 +285,8 @@ impl Server {
         self.disk_names.remember(disk, path);
         self.admit_data(path, disk, operation, Some(name)).await?;
         let (disks, origin) = (&self.volume.disks, id.map(origin_of).transpose()?);
-        let found = self.find_snapshot(disk, name).await.map_err(|e| self.with_context(path, e))?;
+        // Damage must not prevent a forced deletion. The next scrub then removes the checksums.
+        let found = self.find_snapshot(disk, name).await.ok().flatten();
         let deleted = disks.delete_snapshot_from(disk, name.as_bytes(), origin, operation).await;
         deleted.map_err(|e| self.with_context(path, e))?;
         self.sync_disk(disk).await?;

@@ -37,20 +37,23 @@ struct IndexedFork {
     /// As the search has read it.
     layer: Layer,
     /// The nearest disks above it.
-    disks: BTreeSet<FileId>,
+    nearest: BTreeSet<FileId>,
+    /// All disks above it.
+    all: BTreeSet<FileId>,
 }
 
 impl Disks {
-    /// Up to `max` of the nearest disks above a fork. The volume is searched only if the last
-    /// search has found fewer, and the fork has changed since.
+    /// Up to `max` of the disks above a fork. The volume is searched only if the last search has
+    /// found fewer, and the fork has changed or one of those disks has gone since.
     pub fn disks_above(&self, fork: Fork, max: usize) -> Boxed<'_, Result<Vec<FileId>>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
             let _searching = self.forks.searching.lock().await;
-            let is_current =
-                self.forks.found.borrow().get(&fork.id).is_some_and(|old| old.layer == fork.layer);
             let known = self.indexed_above(fork.id, max).await?;
-            if is_current || known.len() == max {
+            let is_current =
+                |old: &IndexedFork| old.layer == fork.layer && old.all.len() == known.len();
+            if known.len() == max || self.forks.found.borrow().get(&fork.id).is_some_and(is_current)
+            {
                 return Ok(known);
             }
             self.renew_index().await?;
@@ -62,7 +65,7 @@ impl Disks {
     async fn indexed_above(&self, fork: FileId, max: usize) -> Result<Vec<FileId>> {
         let indexed = self.forks.found.borrow().get(&fork).cloned().unwrap_or_default();
         let mut found = Vec::new();
-        for disk in indexed.disks {
+        for disk in indexed.all {
             if found.len() == max {
                 break;
             }
@@ -99,7 +102,7 @@ impl Disks {
             for id in &open {
                 disks.extend(family.layers[id].layer.disk.map(FileId::from));
                 let index = self.forks.found.borrow();
-                disks.extend(index.get(id).into_iter().flat_map(|fork| &fork.disks));
+                disks.extend(index.get(id).into_iter().flat_map(|fork| &fork.nearest));
             }
             self.add_disks(family, &disks, Ask::UnlessRunning).await?;
             let last_child = |id| family.layers[id].unknown_children()?.only_child();
@@ -165,9 +168,10 @@ impl Disks {
 fn note_forks(family: &Family, index: &mut BTreeMap<FileId, IndexedFork>) {
     for (id, fork) in family.layers.iter().filter(|(_, member)| member.layer.children > 1) {
         let nearest = fork.children.iter().flat_map(|id| family.above(*id, Member::is_unnamed));
-        let disks = nearest.filter_map(|id| Some(family.owners.get(&id)?.disk));
+        let disk_of = |id| Some(family.owners.get(&id)?.disk);
         let indexed = index.entry(*id).or_default();
         indexed.layer = fork.layer;
-        indexed.disks.extend(disks);
+        indexed.nearest.extend(nearest.filter_map(disk_of));
+        indexed.all.extend(family.above(*id, |_| true).into_iter().filter_map(disk_of));
     }
 }
