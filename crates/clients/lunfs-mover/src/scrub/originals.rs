@@ -92,8 +92,8 @@ impl Store {
         Ok([ancestors, relatives].concat())
     }
 
-    /// The snapshots of each origin. `None`: all disks must be asked, because the daemon is too old,
-    /// or an origin is of no use. That search passes over the disks that are damaged.
+    /// The snapshots of each origin. `None`: all disks must be asked, because the daemon is too
+    /// old, or an origin is of no use. That search passes over the disks that are damaged.
     fn origins(&self, disk: &Disk, version: &Version, among: Among) -> Option<Vec<Vec<Snapshot>>> {
         let Among::Origins = among else { return None };
         let request = request::Origins { path: disk.path(), snapshot: version.name.clone() };

@@ -17,7 +17,7 @@ use anyhow::{Context, Result};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request::{self, Occasion};
 use lunfs_client::failure::{ErrorKind, if_found, is_reply, is_too_old, refuse};
-use lunfs_client::{control, location};
+use lunfs_client::location;
 use lunfs_paths::finish;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::image_format::image_format;
@@ -243,7 +243,7 @@ fn devices_of_export(export: &Export, silent: Silent) -> Result<Vec<Device>> {
 
 /// `None` if the file is on no volume, or its daemon is one of 0.6.0.
 fn exports_of(real: &Path) -> Result<Option<Vec<Export>>> {
-    if control::containing_mount(real)?.is_none() {
+    if resolve::as_written(real)?.is_none() {
         return Ok(None);
     }
     let Resolved { mount, inside: path } = resolve::file(real)?;

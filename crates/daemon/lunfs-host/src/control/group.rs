@@ -30,12 +30,13 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task;
 
+use super::connections::{Listening, accept_one, read_request, reject, write_response};
 use super::error::{Outcome, respond};
 use super::keepalive;
 use super::listing::Detail;
 use super::pace::Pace;
 use super::permission::{Caller, Permissions, READ, SEARCH};
-use super::server::{Listening, Server, accept_one, read_request, reject, write_response};
+use super::server::Server;
 use crate::observe::watch::Viewer;
 use crate::sys::socket::{Bound, Owner};
 

@@ -5,6 +5,7 @@
 //! daemon is dead. Only root can connect to it; members of the group `lunfs` have a socket for
 //! queries (group.rs).
 
+mod connections;
 mod damaged;
 pub mod describe;
 mod disks;
