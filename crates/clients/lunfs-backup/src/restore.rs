@@ -268,7 +268,7 @@ impl Restore<'_> {
             } else {
                 layout.data().count() as u64 * layout.chunk
             };
-            if let Err(why) = Room::beside_fills(new)?.ensure(*sum) {
+            if let Err(why) = Room::for_warning(new, *sum)?.ensure(*sum) {
                 errln!("it may not fit: at most, {why}");
             }
         }

@@ -77,7 +77,8 @@ impl NewDisk {
         let image = instant::open_stable(from, options, is_frozen)?;
         let size = self.size_for(&image)?;
         warn_of_losses(&image);
-        if let Err(why) = Room::beside_fills(&self.target)?.ensure(image.data_max()) {
+        let data = image.data_max();
+        if let Err(why) = Room::for_warning(&self.target, data)?.ensure(data) {
             errln!("it may not fit: at most, {why}");
         }
         let source = instant::describe(&self.target, from, options, &image)?;

@@ -24,6 +24,8 @@ const MARGIN_PERCENT: u64 = 3;
 const MARGIN_MAX: u64 = 64 << 30;
 /// The most bytes between two checks of the free space.
 const BUDGET_MAX: u64 = 1 << 30;
+/// Copying more bytes than these takes longer than listing thousands of disks.
+const SMALL_MAX: u64 = 1 << 30;
 
 /// The space that a transfer may take.
 pub struct Room {
@@ -93,6 +95,13 @@ impl Room {
     pub fn beside_fills(disk: &Disk) -> Result<Room> {
         let promised = if geteuid().is_root() { still_to_arrive(&disk.mount)? } else { 0 };
         Ok(Room { promised, ..Room::of(disk)? })
+    }
+
+    /// Like [`Room::beside_fills`], for a mere warning about these bytes. A few, which the margin
+    /// would hold, are not worth a listing of the volume.
+    pub fn for_warning(disk: &Disk, bytes: u64) -> Result<Room> {
+        let is_small = bytes <= Room::margin(&disk.space()?).min(SMALL_MAX);
+        if is_small { Room::of(disk) } else { Room::beside_fills(disk) }
     }
 
     fn margin(volume: &StatVfs) -> u64 {

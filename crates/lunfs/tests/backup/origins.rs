@@ -47,6 +47,16 @@ fn the_first_backup_and_the_move_of_a_clone_ask_no_other_clone() {
     assert_eq!(costs("x3", "x4"), beside_few);
 }
 
+/// It listed the whole volume for a warning about space.
+#[test_needs(fuse, python)]
+fn the_restore_of_a_small_disk_lists_no_directory() {
+    let site = Site::new("unlisted");
+    site.ok(&format!("{CLONES}; init; clones x 1; lunfs backup create a/x1"));
+    let beside_few = requests_of(&site, "lunfs backup restore a/x1 --to a/first");
+    site.ok("mkdir a/1 a/2 a/3");
+    assert_eq!(requests_of(&site, "lunfs backup restore a/x1 --to a/second"), beside_few);
+}
+
 /// A scrub of 300 small clones took minutes.
 #[test_needs(fuse, python)]
 fn a_scrub_sends_the_same_requests_for_each_further_clone() {
