@@ -25,6 +25,7 @@ pub mod image_format;
 pub mod latency;
 pub mod loop_device;
 pub mod loop_devices;
+pub mod mount_cache;
 pub mod mount_table;
 mod mutex;
 pub mod ofd;

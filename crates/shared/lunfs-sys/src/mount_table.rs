@@ -14,6 +14,8 @@ use rustix::mount::MountFlags;
 use crate::text::{decode, encode};
 use crate::{HostError, Result};
 
+pub(crate) const OWN_TABLE: &str = "/proc/self/mountinfo";
+
 /// One line of `/proc/self/mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mount {
@@ -97,7 +99,7 @@ impl Mount {
 
 /// All mounts visible to this process, oldest first.
 pub fn mounts() -> Result<Vec<Mount>> {
-    mounts_in(Path::new("/proc/self/mountinfo"))
+    mounts_in(Path::new(OWN_TABLE))
 }
 
 /// All mounts in a `mountinfo` file, with the paths that its process sees.
@@ -114,16 +116,14 @@ pub fn mounted_at(point: &Path) -> Result<Option<Mount>> {
 
 /// The mount that contains `path`, which must be absolute and free of links.
 pub fn mount_of(path: &Path) -> Result<Option<Mount>> {
-    let mut best: Option<Mount> = None;
-    for mount in mounts()? {
-        let depth = |m: &Mount| m.point.components().count();
-        // Of mounts at one point the later covers the earlier.
-        if path.starts_with(&mount.point) && best.as_ref().is_none_or(|b| depth(b) <= depth(&mount))
-        {
-            best = Some(mount);
-        }
-    }
-    Ok(best)
+    Ok(containing(&mounts()?, path).cloned())
+}
+
+/// Like [`mount_of`], in a given table.
+pub fn containing<'t>(table: &'t [Mount], path: &Path) -> Option<&'t Mount> {
+    let around = table.iter().filter(|mount| path.starts_with(&mount.point));
+    // Of mounts at one point the later covers the earlier, and `max_by_key` returns the last.
+    around.max_by_key(|mount| mount.point.components().count())
 }
 
 /// `36 35 98:0 /root /point options [tags] - type source options`

@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_sys::mount_table::{mount_of, mounted_at};
+use lunfs_sys::mount_cache::recent_mounts;
+use lunfs_sys::mount_table::{containing, mount_of, mounted_at};
 use lunfs_sys::{HostError, Mount, Result, mounts, timeout, trusted_path};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +42,7 @@ pub fn containing_mount(path: &Path) -> Result<Option<Mount>> {
     if name.components().any(|part| part == Component::ParentDir) {
         return Ok(None);
     }
-    Ok(mount_of(&name)?.filter(Mount::is_volume))
+    Ok(containing(&recent_mounts()?, &name).filter(|mount| mount.is_volume()).cloned())
 }
 
 /// The mount that contains a file, and the file's path from the root of the volume. Symbolic links
@@ -96,7 +97,7 @@ fn resolved_on_mount(
 pub fn lunfs_mounts() -> Result<Vec<Mount>> {
     let mut found: Vec<Mount> = Vec::new();
     let is_whole = |mount: &Mount| mount.root == Path::new("/");
-    for mount in mounts()?.into_iter().filter(Mount::is_volume) {
+    for mount in recent_mounts()?.iter().filter(|mount| mount.is_volume()).cloned() {
         match found.iter_mut().find(|other| other.device == mount.device) {
             Some(other) if is_whole(&mount) && !is_whole(other) => *other = mount,
             Some(_) => {}
