@@ -433,6 +433,8 @@ mod tests {
         "archive",
         "mend",
         "layers_under",
+        "backing_layers",
+        "disks_above",
         "create_from_source",
         "announce_vm",
         "open_for_process",

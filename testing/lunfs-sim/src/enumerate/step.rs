@@ -34,7 +34,7 @@ pub enum VolumeOp {
         /// Its new name.
         to: Path,
     },
-    /// `Directories::unlink`.
+    /// `Directories::unlink`, which is all that `Directories::delete_file` writes.
     Unlink(Path),
     /// `Directories::rmdir`.
     Rmdir(Path),
