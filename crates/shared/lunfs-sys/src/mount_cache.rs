@@ -1,5 +1,5 @@
 //! The parsed mount table, for lookups of many paths. The table has a line for each file export, so
-//! reading it for each disk would cost the square of their number.
+//! reading it for each request would cost the square of their number.
 //!
 //! Invariant: a mount, unmount or remount in this namespace shows at once, since the kernel reports
 //! it. Any other change, such as a renamed directory above a mount point, shows within `AGE_MAX`.
@@ -48,6 +48,13 @@ pub fn recent_mounts() -> Result<Arc<[Mount]>> {
     Ok(Arc::clone(&last.insert(reading).mounts))
 }
 
+impl Mount {
+    /// Whether it is still mounted.
+    pub fn is_mounted(&self) -> Result<bool> {
+        Ok(recent_mounts()?.iter().any(|later| self.is(later)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use lunfs_needs::test_needs;
@@ -71,5 +78,18 @@ mod tests {
         assert!(Reading::new(began).unwrap().if_current(began + AGE_MAX).is_none());
         // Other tests may mount meanwhile.
         assert!((0..1000).any(|_| survives(&|| ())));
+    }
+
+    /// A client would send its request to the daemon of another mount with that device number.
+    #[test_needs(root)]
+    fn an_unmount_shows_at_once() {
+        let dir = lunfs_harness::Scratch::dir("unmount-shows");
+        for _ in 0..20 {
+            mount("none", dir.path(), "tmpfs", MountFlags::empty(), None).unwrap();
+            let mounted = mount_table::mounted_at(dir.path()).unwrap().unwrap();
+            assert!(mounted.is_mounted().unwrap());
+            unmount(dir.path(), UnmountFlags::DETACH).unwrap();
+            assert!(!mounted.is_mounted().unwrap());
+        }
     }
 }

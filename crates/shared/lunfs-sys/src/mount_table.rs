@@ -90,11 +90,6 @@ impl Mount {
     pub fn source_path(&self) -> PathBuf {
         decode(&self.source).into()
     }
-
-    /// Whether it is still mounted.
-    pub fn is_mounted(&self) -> Result<bool> {
-        Ok(mounts()?.iter().any(|later| self.is(later)))
-    }
 }
 
 /// All mounts visible to this process, oldest first.

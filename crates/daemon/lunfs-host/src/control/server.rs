@@ -12,7 +12,8 @@ use lunfs_rules::disk_state::Operation::{DeleteSnapshot, DiscardSnapshot};
 use lunfs_sys::run::jobs::SavedJobs;
 use lunfs_sys::run::{self, control_socket};
 use lunfs_sys::text::decode;
-use lunfs_sys::{HostError, Mount, Result, mount_table};
+use lunfs_sys::mount_cache::recent_mounts;
+use lunfs_sys::{HostError, Mount, Result};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task;
 
@@ -456,7 +457,7 @@ impl Server {
 
     /// Consults the mount table, since `mount -o remount` does not notify the daemon.
     pub(super) fn is_read_only(&self) -> bool {
-        let mounts = mount_table::mounts().unwrap_or_default();
+        let mounts = recent_mounts().unwrap_or_default();
         let now = mounts.iter().find(|mount| self.mount.is(mount));
         self.config.read_only || now.is_some_and(Mount::is_read_only)
     }

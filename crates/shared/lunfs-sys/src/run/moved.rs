@@ -7,8 +7,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use crate::mount_cache::recent_mounts;
 use crate::replace::{Outlives, replace};
-use crate::{Mount, Result, mounts};
+use crate::{Mount, Result};
 
 /// Any user may read it, like the mount table.
 const DIRECTORY: &str = "/run/lunfs-moved";
@@ -46,5 +47,5 @@ pub fn file_exports() -> Result<Vec<Mount>> {
         source: new_server_of(mount.device).unwrap_or(mount.source),
         ..mount
     };
-    Ok(mounts()?.into_iter().filter(Mount::is_file_export).map(current).collect())
+    Ok(recent_mounts()?.iter().filter(|it| it.is_file_export()).cloned().map(current).collect())
 }
