@@ -1,5 +1,6 @@
 //! Space comes back wherever its layer is in the tree, and the figures say how much.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -238,4 +239,33 @@ fn two_hosts_merge_adjacent_pairs_at_once() {
             on_two_hosts(env, test).await;
         });
     }
+}
+
+/// A backup reads through a clone of its snapshot, so each first one searched the whole volume.
+#[test]
+fn the_only_clone_of_a_snapshot_is_found_without_reading_other_disks() {
+    let reads_beside = |strangers: u32| {
+        on_volume(256 * MIB, async |env, lun| {
+            let a = mount(env, "a").await;
+            let (d, scratch) = then_unmount(&a, async {
+                for n in 0..strangers {
+                    disk(&a, &format!("stranger{n}"), SIZE).await;
+                }
+                let d = history(&a, 1).await;
+                (d, clone(&a, d, Some("1"), "scratch").await)
+            })
+            .await;
+            let b = mount(env, "b").await;
+            then_unmount(&b, async {
+                let before = lun.stats().reads;
+                let layers = b.disks.backing_layers(d, b"1").await.expect("layers");
+                let fork = layers[0].fork.as_ref().expect("a fork");
+                let above = b.disks.disks_above(fork, 8).await.expect("disks");
+                assert_eq!(BTreeSet::from_iter(above), BTreeSet::from([d, scratch]));
+                lun.stats().reads - before
+            })
+            .await
+        })
+    };
+    assert_eq!(reads_beside(20), reads_beside(0));
 }

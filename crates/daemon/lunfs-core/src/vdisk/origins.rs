@@ -23,19 +23,21 @@ pub struct BackingLayer {
     pub made_for: Option<FileId>,
     /// The snapshot of that disk which ends in it.
     pub snapshot: Option<SnapshotStatus>,
-    /// Set if disks build on it that the chain does not name.
+    /// Set if it has several children.
     pub fork: Option<Fork>,
 }
 
 /// A layer with several children, as it was read.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Fork {
     pub(super) id: FileId,
     pub(super) layer: Layer,
+    /// The disks above it. `None`: there may be more than were read.
+    pub(super) readers: Option<Vec<FileId>>,
 }
 
 impl Disks {
-    /// The layers of a snapshot, top down. Reads only the disks that they name.
+    /// The layers of a snapshot, top down. Reads only the disks that they lead to.
     pub fn backing_layers<'a>(
         &'a self,
         disk: FileId,
@@ -68,6 +70,12 @@ impl Disks {
         let named = chain.iter().filter_map(|id| family.layers[id].layer.disk.map(FileId::from));
         let named = Vec::from_iter(named);
         self.add_disks(&mut family, &named, ask).await?;
+        // A single other clone, such as that through which a backup reads, needs no search.
+        self.add_last_children(&mut family, &chain).await?;
+        let children = chain.iter().flat_map(|id| &family.layers[id].children);
+        let clones = children.filter_map(|id| family.layers[id].layer.disk.map(FileId::from));
+        let clones = Vec::from_iter(clones);
+        self.add_disks(&mut family, &clones, Ask::Never).await?;
         Ok(chain.into_iter().map(|id| describe(&family, id)).collect())
     }
 }
@@ -76,10 +84,9 @@ fn describe(family: &Family, id: FileId) -> BackingLayer {
     let layer = family.layers[&id].layer;
     let made_for = layer.disk.map(FileId::from).filter(|disk| family.disks.contains_key(disk));
     let mut snapshots = made_for.iter().flat_map(|disk| &family.disks[disk].snapshots);
-    let is_open = layer.children > 1 && family.readers(id).is_none();
     BackingLayer {
         made_for,
         snapshot: snapshots.find(|snapshot| snapshot.layer == id).cloned(),
-        fork: is_open.then_some(Fork { id, layer }),
+        fork: (layer.children > 1).then(|| Fork { id, layer, readers: family.readers(id) }),
     }
 }

@@ -65,7 +65,7 @@ impl Server {
                 Some((disk, snapshot)) => self.has_checksums(disk, snapshot).await?,
                 None => false,
             };
-            match layer.fork {
+            match &layer.fork {
                 _ if is_covered && layer.made_for != Some(own) => break,
                 Some(fork) if !is_covered => disks.extend(self.siblings(fork, own).await?),
                 _ => {}
@@ -77,7 +77,7 @@ impl Server {
     }
 
     /// Some of the other disks above a fork that have checksums.
-    async fn siblings(&self, fork: Fork, own: FileId) -> Result<Vec<FileId>> {
+    async fn siblings(&self, fork: &Fork, own: FileId) -> Result<Vec<FileId>> {
         let mut found = Vec::new();
         for max in SIBLINGS {
             let above = self.volume.disks.disks_above(fork, max).await?;

@@ -43,10 +43,14 @@ struct IndexedFork {
 }
 
 impl Disks {
-    /// Up to `max` of the disks above a fork. The volume is searched only if the last search has
-    /// found fewer, and the fork has changed or one of those disks has gone since.
-    pub fn disks_above(&self, fork: Fork, max: usize) -> Boxed<'_, Result<Vec<FileId>>> {
+    /// Up to `max` of the disks above a fork. The volume is searched only if the fork does not know
+    /// them all, the last search has found fewer, and the fork has changed or one of those disks
+    /// has gone since.
+    pub fn disks_above<'a>(&'a self, fork: &'a Fork, max: usize) -> Boxed<'a, Result<Vec<FileId>>> {
         Box::pin(async move {
+            if let Some(readers) = &fork.readers {
+                return Ok(readers.iter().copied().take(max).collect());
+            }
             let _operation = self.lifecycle.operation()?;
             let _searching = self.forks.searching.lock().await;
             let known = self.indexed_above(fork.id, max).await?;
@@ -105,17 +109,28 @@ impl Disks {
                 disks.extend(index.get(id).into_iter().flat_map(|fork| &fork.nearest));
             }
             self.add_disks(family, &disks, Ask::UnlessRunning).await?;
-            let last_child = |id| family.layers[id].unknown_children()?.only_child();
-            // The child may be the top of a running disk.
-            let children = open.iter().filter_map(last_child).map(|it| (it.into(), Ask::Never));
-            let (children, fault) = (children.collect(), family.fault.clone());
-            self.add_layers(family, children, Ask::UnlessRunning).await?;
-            // Counts that were changing may have named no layer.
-            family.fault = fault;
+            self.add_last_children(family, &open).await?;
             if family.visited.len() == visited {
                 return Ok(());
             }
         }
+    }
+
+    /// Adds the child of each of these layers that lacks only one.
+    pub(in crate::vdisk) async fn add_last_children(
+        &self,
+        family: &mut Family,
+        layers: impl IntoIterator<Item = &FileId>,
+    ) -> Result<()> {
+        let last_child = |id| family.layers[id].unknown_children()?.only_child();
+        // The child may be the top of a running disk.
+        let children = layers.into_iter().filter_map(last_child).map(|it| (it.into(), Ask::Never));
+        let children = children.collect();
+        let fault = family.fault.clone();
+        self.add_layers(family, children, Ask::UnlessRunning).await?;
+        // Counts that were changing may have named no layer.
+        family.fault = fault;
+        Ok(())
     }
 
     async fn search_if_due(&self) -> Result<()> {
