@@ -124,7 +124,9 @@ fn edit(stored: &mut Attributes, changes: &[Change], liveness: &Liveness) {
     let old = Vec::from_iter(decode(stored).map(|(name, entry)| (name.clone(), entry)));
     let mut entries = Vec::from_iter(old.iter().map(|(_, entry)| entry.clone()));
     liveness.apply(changes, &mut entries);
-    stored.retain(|name, _| old.iter().all(|(decoded, _)| decoded != name));
+    for (name, _) in &old {
+        stored.remove(name);
+    }
     for entry in entries {
         let same = old.iter().find(|(_, old)| old.has_subject_of(&entry));
         let name = same.map_or_else(|| hex(&random_bytes::<8>()).into(), |(name, _)| name.clone());
