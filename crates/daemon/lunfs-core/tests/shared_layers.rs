@@ -241,31 +241,39 @@ fn two_hosts_merge_adjacent_pairs_at_once() {
     }
 }
 
-/// A backup reads through a clone of its snapshot, so each first one searched the whole volume.
+/// A backup reads through an unlinked clone of its snapshot, so each first one searched the volume.
 #[test]
 fn the_only_clone_of_a_snapshot_is_found_without_reading_other_disks() {
-    let reads_beside = |strangers: u32| {
+    let reads_beside = |strangers: u32, is_unlinked: bool| {
         on_volume(256 * MIB, async |env, lun| {
             let a = mount(env, "a").await;
-            let (d, scratch) = then_unmount(&a, async {
+            let d = then_unmount(&a, async {
                 for n in 0..strangers {
                     disk(&a, &format!("stranger{n}"), SIZE).await;
                 }
-                let d = history(&a, 1).await;
-                (d, clone(&a, d, Some("1"), "scratch").await)
+                history(&a, 1).await
             })
             .await;
             let b = mount(env, "b").await;
             then_unmount(&b, async {
+                let reader = clone(&b, d, Some("1"), "reader").await;
+                let mut expected = BTreeSet::from([d, reader]);
+                if is_unlinked {
+                    b.files.open(reader, Access::Read).await.expect("open");
+                    b.dirs.unlink(b.root(), b"reader").await.expect("unlink");
+                    expected.remove(&reader);
+                }
                 let before = lun.stats().reads;
                 let layers = b.disks.backing_layers(d, b"1").await.expect("layers");
                 let fork = layers[0].fork.as_ref().expect("a fork");
                 let above = b.disks.disks_above(fork, 8).await.expect("disks");
-                assert_eq!(BTreeSet::from_iter(above), BTreeSet::from([d, scratch]));
+                assert_eq!(BTreeSet::from_iter(above), expected);
                 lun.stats().reads - before
             })
             .await
         })
     };
-    assert_eq!(reads_beside(20), reads_beside(0));
+    for is_unlinked in [false, true] {
+        assert_eq!(reads_beside(20, is_unlinked), reads_beside(0, is_unlinked), "{is_unlinked}");
+    }
 }

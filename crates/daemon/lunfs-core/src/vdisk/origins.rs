@@ -87,6 +87,6 @@ fn describe(family: &Family, id: FileId) -> BackingLayer {
     BackingLayer {
         made_for,
         snapshot: snapshots.find(|snapshot| snapshot.layer == id).cloned(),
-        fork: (layer.children > 1).then(|| Fork { id, layer, readers: family.readers(id) }),
+        fork: (layer.children > 1).then(|| Fork { id, layer, readers: family.listed_readers(id) }),
     }
 }

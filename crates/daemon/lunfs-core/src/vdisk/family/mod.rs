@@ -130,8 +130,24 @@ impl Family {
 
     /// The disks that reach a layer through their top or a snapshot. `None`: there may be more.
     pub fn readers(&self, layer: FileId) -> Option<Vec<FileId>> {
+        self.readers_if(layer, |id| self.has_all_referrers(id))
+    }
+
+    /// Like `readers`, but without the disks that were looked for in vain, such as deleted ones
+    /// that are still open. No search would find those either.
+    pub fn listed_readers(&self, layer: FileId) -> Option<Vec<FileId>> {
+        self.readers_if(layer, |id| {
+            let member = &self.layers[&id];
+            let made_for = member.layer.disk.map(FileId::from);
+            let is_missing = |disk| self.visited.contains(&disk) && !self.disks.contains_key(&disk);
+            self.has_all_referrers(id)
+                || (member.has_all_children() && made_for.is_some_and(is_missing))
+        })
+    }
+
+    fn readers_if(&self, layer: FileId, is_known: impl Fn(FileId) -> bool) -> Option<Vec<FileId>> {
         let above = self.above(layer, |_| true);
-        let is_closed = !above.is_empty() && above.iter().all(|id| self.has_all_referrers(*id));
+        let is_closed = !above.is_empty() && above.iter().all(|id| is_known(*id));
         let disks: BTreeSet<_> =
             above.iter().filter_map(|id| Some(self.owners.get(id)?.disk)).collect();
         is_closed.then(|| disks.into_iter().collect())
