@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use lunfs_format::{
     BlockNo, Holder, INIT_LIMIT_LOCK, Inode, Lock, LockObject, Request, SECTOR, Version,
+    peek_header,
 };
 
 use super::state::{LockState, acquired, classify, deleted, follows_release, restored};
@@ -37,6 +38,15 @@ enum Attempt {
     Again,
     /// The holder and the lock's generation.
     HeldBy(Holder, Version),
+}
+
+/// A protected block, as it was read before its lock was acquired.
+#[derive(Clone, Copy)]
+enum Read<'b> {
+    /// The lock confirms it.
+    Current(&'b [u8]),
+    /// It may have been replaced since, so it must be read again.
+    Early(&'b [u8]),
 }
 
 impl Locks {
@@ -316,19 +326,20 @@ impl Locks {
             // The compare-and-write compares the image that was read together with this block, so
             // the block is current if it matches the lock value block.
             LockState::Free => {
-                let block = lvb_matches(&lock.lvb, block).then_some(block);
-                self.swap_and_load(entry, &lock, block).await
+                let is_current = lvb_matches(&lock.lvb, block);
+                let read = if is_current { Read::Current(block) } else { Read::Early(block) };
+                self.swap_and_load(entry, &lock, read).await
             }
             LockState::Stale(_) => {
                 self.ensure_committed(entry, block).await?;
-                let taken = self.swap_and_load(entry, &lock, None).await?;
+                let taken = self.swap_and_load(entry, &lock, Read::Early(block)).await?;
                 self.device.count(|c| c.locks_stale += u64::from(matches!(taken, Attempt::Done)));
                 Ok(taken)
             }
             // Transferred to us, or our own compare-and-write landed late. Readable does not imply
             // durable: a power loss could revert the lock to its previous holder, and replay would
             // skip our commits under it. So acquire it like any other.
-            LockState::Ours => self.swap_and_load(entry, &lock, None).await,
+            LockState::Ours => self.swap_and_load(entry, &lock, Read::Early(block)).await,
             LockState::Held(holder) => Ok(Attempt::HeldBy(holder, lock.generation)),
             LockState::Gone => Err(gone()),
             LockState::Unsupported => Err(Error::new(
@@ -358,14 +369,27 @@ impl Locks {
         &self,
         entry: &Rc<Entry>,
         lock: &Lock,
-        block: Option<&[u8]>,
+        read: Read<'_>,
     ) -> Result<Attempt> {
         let mine = acquired(lock, self.members.me(), self.device.nonce());
         let won = self.swap_lock(entry.addr, lock, &mine).await?;
         let Settled::Won = won else { return Ok(Attempt::Again) };
         self.device.count(|c| c.locks_acquired += 1);
-        self.load_or_undo(entry, lock, mine, block).await?;
+        self.load_or_undo(entry, lock, mine, read).await?;
         Ok(Attempt::Done)
+    }
+
+    /// Raises a lock's value block to the version of an early read. That of a dead holder is old,
+    /// so a misread could otherwise return a valid, outdated image from a journal unnoticed.
+    fn with_version_of(&self, entry: &Entry, mut lock: Lock, block: &[u8]) -> Lock {
+        if let Ok(header) = peek_header(block)
+            && header.volume == self.sb.volume
+            && header.address == entry.addr.plus(1).0
+            && header.version.birth == entry.birth
+        {
+            lock.lvb.version = lock.lvb.version.max(header.version);
+        }
+        lock
     }
 
     /// Changes a lock that this host holds, and self-fences if another host changed it. The
@@ -397,9 +421,13 @@ impl Locks {
         entry: &Rc<Entry>,
         before: &Lock,
         lock: Lock,
-        block: Option<&[u8]>,
+        read: Read<'_>,
     ) -> Result<()> {
-        let loaded = self.callbacks().load(entry, before, lock, block).await;
+        let (expected, block) = match read {
+            Read::Current(block) => (lock, Some(block)),
+            Read::Early(block) => (self.with_version_of(entry, lock, block), None),
+        };
+        let loaded = self.callbacks().load(entry, before, expected, block).await;
         let undone = match loaded.as_ref().map_err(|e| e.kind) {
             Ok(()) => {
                 entry.held.set(Some(lock));

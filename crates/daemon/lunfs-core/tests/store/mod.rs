@@ -5,6 +5,7 @@ mod bulk;
 mod listing;
 mod metadata;
 mod reaping;
+mod stale_locks;
 
 use std::cell::Cell;
 use std::rc::Rc;
