@@ -36,8 +36,8 @@ pub struct Options {
 enum Benchmark {
     /// File operations on one and two hosts, beside bindfs over the file system of /var/tmp
     Files(files::Options),
-    /// A database, a file server and single kinds of requests: on an export, a raw device and
-    /// a qcow2 chain, through QEMU's block layer
+    /// A database, a file server and single kinds of requests: on both kinds of export, a raw
+    /// device and a qcow2 chain
     Qemu(qemu::Options),
     /// Two hosts that write one disk, beside a lone guest
     Shared(qemu::shared::Options),

@@ -16,7 +16,7 @@ const QEMU: &str = "qemu-storage-daemon";
 /// How QEMU reaches a disk of lunfs.
 #[derive(Clone, Copy, ValueEnum)]
 pub enum Protocol {
-    /// A file export, which libvirt and Proxmox VE get
+    /// A file export, which Proxmox VE gets
     FileExport,
     /// The file on the mount
     File,
@@ -43,26 +43,35 @@ impl Export {
             Protocol::FileExport => ["file", "--at"],
             Protocol::Nbd => ["nbd", "--socket"],
         };
+        let (path, export) = Export::of_lunfs(world, disk, kind, option)?;
+        Ok((path, Some(export)))
+    }
+
+    /// Returns the socket of a disk's vhost-user-blk export, and that export.
+    pub fn vhost(world: &World, disk: &Path) -> Result<(PathBuf, Export)> {
+        Export::of_lunfs(world, disk, "vhost-user-blk", "--socket")
+    }
+
+    fn of_lunfs(world: &World, disk: &Path, kind: &str, option: &str) -> Result<(PathBuf, Export)> {
         let name = disk.file_name().context("a disk has a name")?;
         let socket = world.path(&name.to_string_lossy()).with_extension("sock");
         shell::output(world.lunfs(["export", kind]).arg(disk).arg(option).arg(&socket))?;
         let mut unexport = world.lunfs(["unexport"]);
         unexport.arg(&socket);
-        Ok((socket, Some(Export::Lunfs(Box::new(unexport)))))
+        Ok((socket, Export::Lunfs(Box::new(unexport))))
     }
 
     /// Starts a qemu-storage-daemon that serves a block node named `disk` by vhost-user-blk.
-    pub fn of_qemu(node: &str, socket: &Path) -> Result<(Pid, Export)> {
+    pub fn of_qemu(node: &str, socket: &Path) -> Result<Export> {
         let export = "type=vhost-user-blk,id=export,node-name=disk,writable=on,addr.type=unix";
         let export = format!("{export},addr.path={}", socket.display());
         let mut command = shell::command(QEMU, ["--blockdev", node, "--export", &export]);
         let pid_file = socket.with_extension("pid");
         let daemon = command.arg("--pidfile").arg(&pid_file).stdin(Stdio::null()).spawn();
         let daemon = daemon.with_context(|| format!("cannot start {QEMU}"))?;
-        let process = Pid::from_child(&daemon);
         let mut export = Export::Qemu(daemon);
         wait_until(QEMU, || export.ensure_running().map(|()| pid_file.exists()))?;
-        Ok((process, export))
+        Ok(export)
     }
 
     fn ensure_running(&mut self) -> Result<()> {

@@ -1,4 +1,4 @@
-//! A guest: QEMU's block layer in a process of its own, and a client that runs streams on it.
+//! A guest: a client that runs streams on QEMU's block layer, or on a socket of lunfs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,9 +21,8 @@ pub struct Guest {
     client: BlkioClient,
     size: u64,
     random: Rng,
-    pub process: Pid,
     /// Declared after the client, which must disconnect first.
-    _qemu: Export,
+    server: Export,
 }
 
 /// What a run has completed.
@@ -57,8 +56,20 @@ impl Guest {
     /// Starts QEMU on a block node with a disk of this size.
     pub fn start(mut node: Value, size: u64, socket: &Path) -> Result<Guest> {
         node["node-name"] = "disk".into();
-        let (process, _qemu) = Export::of_qemu(&node.to_string(), socket)?;
-        Ok(Guest { client: BlkioClient::connect(socket)?, size, random: Rng(1), process, _qemu })
+        Guest::connect(Export::of_qemu(&node.to_string(), socket)?, size, socket)
+    }
+
+    /// Connects to the vhost-user-blk socket of a server.
+    pub fn connect(server: Export, size: u64, socket: &Path) -> Result<Guest> {
+        Ok(Guest { client: BlkioClient::connect(socket)?, size, random: Rng(1), server })
+    }
+
+    /// Its QEMU, if it has one.
+    pub fn process(&self) -> Option<Pid> {
+        match &self.server {
+            Export::Qemu(daemon) => Some(Pid::from_child(daemon)),
+            Export::Lunfs(_) => None,
+        }
     }
 
     /// Runs the streams for `time`, or until one of them has covered `bytes_max`.

@@ -1,5 +1,5 @@
-//! `bench qemu`: a disk of lunfs beside what its users would pick instead, all through QEMU's own
-//! block layer. In each round, every workload runs on all sides in direct succession.
+//! `bench qemu`: both attachments of a lunfs disk beside what its users would pick instead. In each
+//! round, every workload runs on all sides in direct succession.
 
 mod client;
 mod export;
@@ -17,7 +17,7 @@ use clap::Args;
 use xtask::{shell, tools};
 
 use self::export::Protocol;
-use self::sides::{Sample, Sides, VOLUME_SIZE};
+use self::sides::{SIDES, Sample, Sides, VOLUME_SIZE};
 use self::slow_lun::Commands;
 use self::storage::Storage;
 use self::workload::{WORKLOADS, Workload};
@@ -25,11 +25,11 @@ use super::{Binary, select};
 use crate::prove::median;
 use crate::prove::world::keep_redo_logs_in_memory;
 
-const HEAD: &str = "| | raw, per second | lunfs / raw | lunfs / qcow2 \
+const HEAD: &str = "| | raw, per second | qcow2 / raw | file / raw | vhost / raw \
     | 99 %, us | commands | CPU, us |\n\
-    |---|--:|--:|--:|--:|--:|--:|";
+    |---|--:|--:|--:|--:|--:|--:|--:|";
 
-/// Options of `bench qemu`. It needs 10 GiB of memory.
+/// Options of `bench qemu`. It needs 12 GiB of memory.
 #[derive(Args)]
 pub struct Options {
     /// The time in which the devices answer
@@ -44,7 +44,7 @@ pub struct Options {
     /// Run only the workloads whose name contains one of these, as in "database,first"
     #[arg(long, value_delimiter = ',')]
     points: Vec<String>,
-    /// How QEMU reaches lunfs
+    /// How QEMU reaches lunfs on the side `file`
     #[arg(long, value_enum, default_value_t = Protocol::FileExport)]
     protocol: Protocol,
     /// How QEMU submits requests to a file of lunfs
@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<()> {
     }
     print!("\n{}", shell::output(&mut shell::command("qemu-img", ["--version"]))?);
     println!(
-        "\nMedians. The last three columns have raw; qcow2; lunfs, the last two for each request."
+        "\nMedians. The last three columns have raw; qcow2; file; vhost, the last two per request."
     );
     for (rows, cache) in tables.iter().zip(["Without", "With"]) {
         println!("\n{cache} a volatile write cache:\n\n{HEAD}\n{}", rows.join("\n"));
@@ -104,7 +104,7 @@ fn run_on_new_disks(options: &Options, workloads: &[Workload], tables: &mut Tabl
     Ok(())
 }
 
-/// Returns a sample of raw, qcow2 and lunfs. Each round begins with another of them.
+/// Returns a sample of each side. Each round begins with another of them.
 fn measure(
     sides: &mut Sides<'_>,
     workload: Workload,
@@ -113,25 +113,26 @@ fn measure(
 ) -> Result<Vec<Sample>> {
     sides.prepare(workload.state)?;
     let time = Duration::from_millis(options.millis);
-    let samples = (round..round + 3).map(|side| sides.measure(side % 3, workload, time));
+    let samples = (round..round + SIDES).map(|side| sides.measure(side % SIDES, workload, time));
     let mut samples = samples.collect::<Result<Vec<_>>>()?;
-    samples.rotate_right(round % 3);
+    samples.rotate_right(round % SIDES);
     Ok(samples)
 }
 
 fn row(workload: Workload, rounds: &[Vec<Sample>]) -> String {
     let medians = |value: fn(Sample) -> f64| {
         let of_side = |side: usize| Vec::from_iter(rounds.iter().map(|round| value(round[side])));
-        [0, 1, 2].map(|side| median(&mut of_side(side)))
+        std::array::from_fn::<_, SIDES, _>(|side| median(&mut of_side(side)))
     };
     let cell =
         |value, digits: usize| medians(value).map(|median| format!("{median:.digits$}")).join("; ");
-    let [raw, qcow2, lunfs] = medians(|sample| sample.per_second);
+    let [raw, qcow2, file, vhost] = medians(|sample| sample.per_second);
     format!(
-        "| {} | {raw:.0} | {:.2} | {:.2} | {} | {} | {} |",
+        "| {} | {raw:.0} | {:.2} | {:.2} | {:.2} | {} | {} | {} |",
         workload.name(),
-        lunfs / raw,
-        lunfs / qcow2,
+        qcow2 / raw,
+        file / raw,
+        vhost / raw,
         cell(|sample| sample.p99_micros, 0),
         cell(|sample| sample.commands, 2),
         cell(|sample| sample.cpu_micros, 0),
@@ -146,11 +147,11 @@ mod tests {
     fn a_row_compares_medians() {
         let sample =
             |per_second| Sample { per_second, p99_micros: 9.0, commands: 1.5, cpu_micros: 10.0 };
-        let round = |lunfs| vec![sample(5000.0), sample(2000.0), sample(lunfs)];
+        let round = |file| [5000.0, 2000.0, file, 4500.0].map(sample).to_vec();
         assert_eq!(
             row(WORKLOADS[0], &[100.0, 4000.0, 4100.0].map(round)),
-            "| 4 KiB read at depth 1 | 5000 | 0.80 | 2.00 | 9; 9; 9 | 1.50; 1.50; 1.50 \
-             | 10; 10; 10 |"
+            "| 4 KiB read at depth 1 | 5000 | 0.40 | 0.80 | 0.90 | 9; 9; 9; 9 \
+             | 1.50; 1.50; 1.50; 1.50 | 10; 10; 10; 10 |"
         );
     }
 }

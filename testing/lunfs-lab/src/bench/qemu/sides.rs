@@ -1,10 +1,11 @@
-//! The disks of the three sides, and their guests.
+//! The disks of the four sides, and their guests.
 //!
 //! | side | stands for |
 //! |---|---|
 //! | raw | thick logical volumes, without snapshots |
 //! | qcow2 | chains of such volumes, made with the options of Proxmox VE 9 |
-//! | lunfs | disks with the same snapshots |
+//! | file | lunfs disks with the same snapshots, as file exports |
+//! | vhost | such disks as vhost-user-blk exports; the only side without QEMU's block layer |
 //!
 //! The disks of a side share their devices, as logical volumes share a LUN.
 
@@ -29,7 +30,7 @@ use crate::prove::world::{Host, World};
 /// The size of all disks of a side together.
 const SIZE: u64 = 1 << 30;
 /// For the snapshots, the present clones, and the last ones while they are freed.
-pub const VOLUME_SIZE: u64 = 4 * SIZE;
+pub const VOLUME_SIZE: u64 = 6 * SIZE;
 /// The room for the tables of a qcow2 image.
 const TABLES: u64 = 16 << 20;
 const SNAPSHOTS: usize = 3;
@@ -39,7 +40,9 @@ const WARM_UP: Duration = Duration::from_millis(300);
 
 const RAW: usize = 0;
 const QCOW2: usize = 1;
-const LUNFS: usize = 2;
+const FILE: usize = 2;
+const VHOST: usize = 3;
+pub const SIDES: usize = 4;
 
 /// One run on one side.
 #[derive(Clone, Copy)]
@@ -60,8 +63,8 @@ pub struct Sides<'a> {
     raw: PathBuf,
     /// The devices of the qcow2 images, from the oldest snapshot to the current state.
     layers: Vec<PathBuf>,
-    commands: [Commands; 3],
-    guests: [Vec<Guest>; 3],
+    commands: [Commands; SIDES],
+    guests: [Vec<Guest>; SIDES],
     /// Declared after the guests, which must close them first.
     exports: Vec<Export>,
     clones: Vec<PathBuf>,
@@ -78,7 +81,7 @@ impl<'a> Sides<'a> {
         disks: u64,
         options: &'a Options,
     ) -> Result<Sides<'a>> {
-        let commands = [Commands::default(), Commands::default(), of_volume];
+        let commands = [Commands::default(), Commands::default(), of_volume.clone(), of_volume];
         let raw = storage.add(SIZE, true, &commands[RAW])?;
         let layer =
             |number| storage.add(SIZE + disks * TABLES, number == SNAPSHOTS, &commands[QCOW2]);
@@ -175,16 +178,27 @@ impl<'a> Sides<'a> {
             return Ok(());
         }
         self.stop_guests()?;
+        let clones = self.clone_all("file")?;
+        self.start_guests(SNAPSHOTS, &clones)?;
+        for clone in self.clone_all("vhost")? {
+            let (socket, export) = Export::vhost(self.world, &clone)?;
+            self.guests[VHOST].push(Guest::connect(export, self.size(), &socket)?);
+        }
+        self.is_warm = state == State::Warm;
+        if self.is_warm { self.write_all(LARGE_WRITE, self.size()) } else { Ok(()) }
+    }
+
+    /// Clones the last snapshot of each disk for a side.
+    fn clone_all(&mut self, side: &str) -> Result<Vec<PathBuf>> {
+        let first = self.clones.len();
         for disk in 0..self.disks {
-            let (original, last) = (self.original(disk), SNAPSHOTS - 1);
-            let clone = original.with_file_name(format!("clone-{disk}"));
-            let snapshot = format!("{}@s{last}", original.display());
+            let original = self.original(disk);
+            let clone = original.with_file_name(format!("{side}-{disk}"));
+            let snapshot = format!("{}@s{}", original.display(), SNAPSHOTS - 1);
             shell::output(self.world.lunfs(["clone", &snapshot]).arg(&clone))?;
             self.clones.push(clone);
         }
-        self.start_guests(SNAPSHOTS, &self.clones.clone())?;
-        self.is_warm = state == State::Warm;
-        if self.is_warm { self.write_all(LARGE_WRITE, self.size()) } else { Ok(()) }
+        Ok(self.clones[first..].into())
     }
 
     pub fn measure(&mut self, side: usize, workload: Workload, time: Duration) -> Result<Sample> {
@@ -229,8 +243,9 @@ impl<'a> Sides<'a> {
     }
 
     fn cpu(&self, side: usize) -> Result<Duration> {
-        let guests = self.guests[side].iter().map(|guest| Some(guest.process));
-        guests.chain([self.host.daemon().filter(|_| side == LUNFS)]).map(cpu::of_process).sum()
+        let guests = self.guests[side].iter().map(Guest::process);
+        let daemon = self.host.daemon().filter(|_| matches!(side, FILE | VHOST));
+        guests.chain([daemon]).map(cpu::of_process).sum()
     }
 }
 

@@ -58,6 +58,7 @@ const RARE: Stream = Stream { pause: Duration::from_millis(30), ..FLUSHED };
 const READERS: Stream = Stream { depth: 4, is_counted: false, ..READ };
 const LOG: Stream = Stream { lens: &[8 * KIB, 512], is_sequential: true, ..FLUSHED };
 const TABLES: Stream = Stream { depth: 16, lens: &[8 * KIB], reads: 70, ..WRITE };
+const COMMITS: &[Stream] = &[Stream { is_counted: false, ..TABLES }, LOG];
 const FILE_LENS: &[u64] = &[4 * KIB, 64 * KIB, 4 * KIB, 16 * KIB, 256 * KIB, 4 * KIB, 1024 * KIB];
 const FILES: Stream = Stream { depth: 8, lens: FILE_LENS, reads: 60, trims: 2, ..WRITE };
 const SYNCS: Stream = Stream { lens: &[], pause: Duration::from_millis(50), ..FLUSHED };
@@ -80,7 +81,7 @@ const FRESH_DATABASE: Workload = fresh("database after a snapshot", &[TABLES, LO
 const FRESH_FILES: Workload = fresh("file server after a snapshot", &[FILES, SYNCS]);
 
 /// In the order in which they run. The trims of the file server end the warm state.
-pub const WORKLOADS: [Workload; 22] = [
+pub const WORKLOADS: [Workload; 23] = [
     warm("4 KiB read at depth 1", &[READ]),
     warm("4 KiB read at depth 32", &[Stream { depth: 32, ..READ }]),
     warm("1 MiB read at depth 8", &[Stream { reads: 100, ..LARGE_WRITE }]),
@@ -89,7 +90,7 @@ pub const WORKLOADS: [Workload; 22] = [
     warm("4 KiB overwrite at depth 32", &[Stream { depth: 32, ..WRITE }]),
     warm("4 KiB overwrite + flush", &[FLUSHED]),
     warm("4 KiB overwrite + flush, 30 a second", &[RARE]),
-    warm("commits of the database, warm", &[Stream { is_counted: false, ..TABLES }, LOG]),
+    warm("commits of the database, warm", COMMITS),
     WARM_DATABASE,
     WARM_FILES,
     fresh("4 KiB first write at depth 1", &[WRITE]),
@@ -97,6 +98,7 @@ pub const WORKLOADS: [Workload; 22] = [
     fresh("1 MiB first write at depth 8", &[LARGE_WRITE]),
     fresh("4 KiB first write + flush", &[FLUSHED]),
     fresh("4 KiB first write + flush beside readers", &[READERS, FLUSHED]),
+    fresh("commits of the database after a snapshot", COMMITS),
     FRESH_DATABASE,
     FRESH_FILES,
     crowd(WARM_DATABASE),
