@@ -52,6 +52,12 @@ impl Lists {
         Ok(all)
     }
 
+    /// `packages` and all their dependencies, for programs that need a later C library.
+    pub fn with_all_dependencies(&self, packages: &[&str]) -> Result<Vec<String>> {
+        let on_empty_system = [&self.0[..], &["-oDir::State::status=/dev/null".into()]].concat();
+        Lists(on_empty_system).with_dependencies(packages)
+    }
+
     fn simulate(&self, packages: &[&str]) -> Result<String> {
         let options = ["install", "--simulate", "--no-install-recommends"];
         apt::output(self.apt("apt-get").args(options).args(packages))

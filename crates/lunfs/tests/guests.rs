@@ -54,6 +54,26 @@ fn guest_writes_reach_the_file() {
     assert_eq!(guest.clear(DISCARD, 0, 1, 1), Err(UNKNOWN), "a flag that is not offered");
 }
 
+/// UEFI reads a large kernel with one request, which failed above 32 MiB.
+#[test_needs(fuse)]
+fn a_request_of_any_length_is_executed() {
+    let fixture = Fixture::new("guest-long");
+    let a = fixture.mount("a");
+    let file = disk(&a, "vm.raw", 64 * MIB);
+    let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
+    let mut data = vec![0; (33 << 20) + 512];
+    for (number, sector) in (1_u32..).zip(data.chunks_mut(512)) {
+        sector[..4].copy_from_slice(&number.to_le_bytes());
+    }
+    guest.execute(WRITE, 3, &data, 0).expect("a write");
+    let mut seen = vec![0; data.len()];
+    file.read_exact_at(&mut seen, 3 * 512).expect("through FUSE");
+    assert!(seen == data);
+    guest.memory.write_all_at(&vec![9; 40 << 20], 4 * MIB).expect("the buffer");
+    assert!(guest.execute(READ, 3, b"", data.len()).expect("a read") == data);
+    assert_eq!(guest.execute(READ, 32 * MIB / 512, b"", data.len()), Err(FAILED), "its end");
+}
+
 #[test_needs(fuse)]
 fn guest_is_notified_of_a_new_size() {
     let fixture = Fixture::new("guest-grown");

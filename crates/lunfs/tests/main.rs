@@ -34,6 +34,7 @@ mod instant;
 mod jobs;
 mod late_volumes;
 mod libvirt;
+mod libvirt_sockets;
 mod lines;
 mod listed_exports;
 mod live_moves;

@@ -180,6 +180,17 @@ fn a_copy_of_a_vm_does_not_replace_its_domain_and_gets_another_uuid_with_another
 }
 
 #[test_needs(fuse)]
+fn a_registered_domain_gets_vhost_user_blk_unless_that_is_declined() {
+    let fixture = Fixture::new("registration-vhost");
+    let _mounts = site(&fixture);
+    import(&fixture, "--vm web --to a --register --devices virtio", 0);
+    import(&fixture, "--vm db --to a --register --devices virtio --attachment file", 0);
+    ok(&fixture, "cd /etc/libvirt/qemu; grep lunfs-vhost/ web.xml; ! grep lunfs-disks/ web.xml");
+    ok(&fixture, "cd /etc/libvirt/qemu; grep lunfs-disks/ db.xml; ! grep vhostuser db.xml");
+    import(&fixture, "--vm web --to a --register --devices virtio", 0);
+}
+
+#[test_needs(fuse)]
 fn an_override_that_names_a_vm_covers_no_other() {
     let fixture = Fixture::new("registration-override");
     let _mounts = site(&fixture);

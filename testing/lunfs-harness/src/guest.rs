@@ -169,9 +169,14 @@ impl Guest {
         self.send(16, &extensions, &[]);
     }
 
+    /// The features of virtio that the server offers.
+    pub fn features(&mut self) -> u64 {
+        u64::from_le_bytes(self.query(1, b"").try_into().expect("8 bytes"))
+    }
+
     fn negotiate_features(&mut self, is_migrating: bool) {
         const LOG_ALL: u64 = 1 << 26;
-        let offered = u64::from_le_bytes(self.query(1, b"").try_into().expect("8 bytes"));
+        let offered = self.features();
         self.send(2, &words(&[if is_migrating { offered } else { offered & !LOG_ALL }]), &[]);
     }
 

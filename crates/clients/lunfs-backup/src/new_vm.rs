@@ -127,6 +127,7 @@ impl<'a> RestoredVm<'a> {
         let volumes = &keys.map(|key| (key.clone(), self.disks[&*key].volume.clone())).collect();
         let copy = VmCopy { vmid: self.vmid, volumes, generation: self.generation };
         NewVm {
+            attachment: None,
             name: proxmox::name_of(self.vmid),
             task: self.task.clone(),
             definition: self.config.of_copy(&copy),

@@ -5,8 +5,7 @@
 //! a start, and `release` after QEMU has ended or failed to start. A revert to a snapshot is a
 //! `release` and a `prepare`, between which the lock stays on this machine.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -25,11 +24,9 @@ use crate::merge::{self, Seen};
 use crate::site::{Launch, Site};
 use crate::storage::Volumes;
 use crate::table::{Definition, lock_of};
-use crate::ticket::{self, Fact, Target, Ticket};
+use crate::ticket::{Fact, Target, Ticket};
 use crate::{guard, markers, snapshots, view};
 
-/// The longest time between the two hooks of an incoming migration.
-const INCOMING_MAX: Duration = Duration::from_secs(5);
 /// The reason of the `release` that begins a revert.
 pub const REVERT: &str = "from snapshot";
 
@@ -43,6 +40,8 @@ pub struct Call<'c> {
     pub reason: &'c str,
     /// Its live definition.
     pub xml: &'c str,
+    /// It is prepared as the destination of a migration.
+    pub is_incoming: bool,
 }
 
 /// A domain under HA that libvirt is about to start.
@@ -51,10 +50,6 @@ struct Start<'s> {
     domain: &'s Domain,
     workload: &'s Workload,
     xml: &'s Xml<'s>,
-}
-
-fn incoming(name: &str) -> PathBuf {
-    Path::new(ticket::DIRECTORY).join(format!("{name}.incoming"))
 }
 
 /// Files a ticket for a domain.
@@ -110,15 +105,11 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
         return Ok(());
     };
-    let age =
-        fs::metadata(incoming(name)).ok().and_then(|file| file.modified().ok()?.elapsed().ok());
-    drop(fs::remove_file(incoming(name)));
     match call.operation {
-        "migrate" => Ok(ticket::create_directory().and_then(|()| fs::write(incoming(name), ""))?),
         "prepare" => {
             let Some(workload) = workload_of(&site, &domain, &xml)? else { return Ok(()) };
             let start = Start { site: &site, domain: &domain, workload: &workload, xml: &xml };
-            start.prepare(age.is_some_and(|age| age < INCOMING_MAX))
+            start.prepare(call.is_incoming)
         }
         "restore" if workload_of(&site, &domain, &xml)?.is_some() => refuse!(
             Invalid,
@@ -328,6 +319,8 @@ fn release(site: &Site, ticket: &Ticket, call: &Call<'_>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use lunfs_needs::test_needs;
 
     use super::*;
@@ -337,7 +330,7 @@ mod tests {
     fn a_domain_whose_marker_cannot_be_read_does_not_start() {
         let xml = "<domain><uuid>1</uuid></domain>";
         let prepare = |name| {
-            let call = Call { name, operation: "prepare", reason: "-", xml };
+            let call = Call { name, operation: "prepare", reason: "-", xml, is_incoming: false };
             hook(&call, || Err(std::io::ErrorKind::Unsupported.into()))
         };
         fs::create_dir_all(markers::path_of("vm")).unwrap();

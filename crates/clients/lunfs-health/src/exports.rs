@@ -12,7 +12,20 @@ pub fn examine(facts: &Facts) -> Vec<Problem> {
         return Vec::new();
     }
     let states = facts.exports.iter().filter_map(of_state);
-    states.chain(of_lists(&facts.lists)).chain(of_unserved(&facts.unserved)).collect()
+    let others = [of_unserved(&facts.unserved), of_pages(facts)].into_iter().flatten();
+    states.chain(of_lists(&facts.lists)).chain(others).collect()
+}
+
+fn of_pages(facts: &Facts) -> Option<Problem> {
+    let is_needed = facts.exports.iter().any(|export| export.needs_huge_pages == Some(true));
+    (is_needed && facts.lacks_shared_huge_pages).then(|| {
+        Level::Warning.problem(
+            "small_pages",
+            "VMs on vhost-user-blk get no huge pages, so their memory is slower",
+            "run `cp /usr/share/lunfs/libvirt/huge-pages.conf /etc/tmpfiles.d; systemd-tmpfiles \
+             --create huge-pages.conf`, and restart or migrate those VMs",
+        )
+    })
 }
 
 fn of_unserved(paths: &[String]) -> Option<Problem> {

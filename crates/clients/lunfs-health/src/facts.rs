@@ -100,6 +100,8 @@ pub struct Facts {
     pub lists: Disagreements,
     /// The file exports of an earlier daemon that the current one has not continued.
     pub unserved: Vec<String>,
+    /// The kernel gives huge pages to private memory, but not to shared memory.
+    pub lacks_shared_huge_pages: bool,
     /// The members of the mount's pool.
     pub pool: Vec<Watched>,
     /// Why further facts are missing: one message for each check that could not be made.

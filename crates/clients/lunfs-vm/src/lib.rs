@@ -27,6 +27,6 @@ pub mod still;
 pub mod translate;
 mod vm;
 
-pub use self::manager::{Claim, Hypervisor, NewVm, Pause};
+pub use self::manager::{Claim, Hypervisor, NewVm, Pause, Preferred};
 pub use self::managers::manager_of;
 pub use self::vm::{Attachment, File, Role, Vm};

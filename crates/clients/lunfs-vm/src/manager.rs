@@ -29,6 +29,15 @@ pub struct Commands {
     pub end: Vec<String>,
 }
 
+/// The attachment that a disk of libvirt gets, unless it would lose something by that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preferred {
+    /// A file export, which every disk can have.
+    File,
+    /// A vhost-user-blk export.
+    VhostUserBlk,
+}
+
 /// A VM that a restore or an import creates.
 #[derive(Clone, Default)]
 pub struct NewVm {
@@ -38,6 +47,8 @@ pub struct NewVm {
     pub task: String,
     /// Its XML or its configuration.
     pub definition: String,
+    /// For libvirt: the attachment of its disks. `None`: the fastest that works on this machine.
+    pub attachment: Option<Preferred>,
     /// For Proxmox VE: the drives that only it can create, each as a key and a value.
     pub new_drives: Vec<(String, String)>,
 }

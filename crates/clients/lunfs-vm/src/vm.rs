@@ -72,13 +72,14 @@ pub enum Role {
 /// How a VM reaches a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attachment {
-    /// Through the file export of this path, which follows the file when it moves.
+    /// Through the export that its manager starts for this path, as a file or by vhost-user-blk.
+    /// That follows the file when it moves.
     Export(String),
     /// By this path, which may be on no volume.
     Direct(String),
     /// Through this socket of NBD.
     Nbd(String),
-    /// Through this socket of vhost-user-blk.
+    /// Through this socket of vhost-user-blk, which an administrator has set up.
     VhostUser(String),
     /// It is a device, or on a server, under this name.
     Device(String),

@@ -103,6 +103,10 @@ enum Single {
         /// Maximum number of queues; a VM uses up to one per vCPU
         #[arg(long)]
         queues: Option<u16>,
+        /// For VM managers, whose QEMU reconnects: end after two minutes without a client, return
+        /// with every mount for which the VM waits, and let it migrate to QEMU 11.1
+        #[arg(long, conflicts_with_all = ["read_only", "shared"])]
+        managed: bool,
     },
 }
 
@@ -218,7 +222,10 @@ impl Single {
             mode: access.mode,
             mount_id: Some(mount.id),
             incoming: matches!(self, Single::Nbd { incoming: true, .. }),
-            managed: matches!(self, Single::File { managed: true, .. }),
+            managed: matches!(
+                self,
+                Single::File { managed: true, .. } | Single::VhostUserBlk { managed: true, .. }
+            ),
             tpm: matches!(self, Single::File { tpm: true, .. }),
         };
         let new = location::call(&mount, request)?;

@@ -57,6 +57,10 @@ pub struct Options {
     /// reserved from the start. Without this, the commands for that are printed
     #[arg(long, requires = "to")]
     register: bool,
+    /// With --register: how libvirt attaches the disks [default: vhost-user-blk for each disk that
+    /// loses nothing by it]
+    #[arg(long, value_enum, value_name = "KIND", requires = "register", conflicts_with = "vmid")]
+    attachment: Option<super::libvirt::Attachment>,
     /// Import below this directory of a volume or pool. Without this, the VMs are listed
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
@@ -331,6 +335,7 @@ impl Options {
             qemu: self.vmid.and_then(|_| proxmox::installed_qemu()),
             map,
             registers: self.register,
+            attachment: self.attachment.map(Into::into),
             is_batch: self.is_batch(),
             devices,
             mode,

@@ -1,4 +1,4 @@
-//! `lunfs libvirt-hook` and `lunfs libvirt-xml`: file exports for the domains of libvirt.
+//! `lunfs libvirt-hook` and `lunfs libvirt-xml`: the exports for the domains of libvirt.
 //!
 //! Invariants of the hook:
 //! - It fails only before a domain starts. A failure on `reconnect` would kill the domain.
@@ -9,10 +9,11 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
-use lunfs_vm::libvirt::{exports, revert};
+use lunfs_vm::Preferred;
+use lunfs_vm::libvirt::{exports, incoming, revert};
 
 use super::guard::launch;
 
@@ -30,6 +31,10 @@ pub struct Hook {
 /// Command-line arguments of `libvirt-xml`.
 #[derive(Args)]
 pub struct Xml {
+    /// The attachment of the disks. One that would lose something keeps its file export [default:
+    /// disks on the mount get file exports, and others stay as they are]
+    #[arg(long, value_enum, value_name = "KIND", conflicts_with = "undo")]
+    attachment: Option<Attachment>,
     /// Also start the exports, for `virsh attach-device` and `virsh blockcopy --xml`
     #[arg(long)]
     start: bool,
@@ -38,11 +43,31 @@ pub struct Xml {
     undo: bool,
 }
 
+/// How a domain reaches a disk.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Attachment {
+    /// The fastest, for raw disks on virtio. libvirt's snapshots, backups and block jobs skip or
+    /// refuse such a disk
+    #[value(alias = "vhost")]
+    VhostUserBlk,
+    /// A file export, with which all of libvirt works
+    File,
+}
+
+impl From<Attachment> for Preferred {
+    fn from(attachment: Attachment) -> Preferred {
+        match attachment {
+            Attachment::VhostUserBlk => Preferred::VhostUserBlk,
+            Attachment::File => Preferred::File,
+        }
+    }
+}
+
 /// Starts or ends the exports of the domain on stdin, and its lock if it is under HA.
 pub fn hook(options: &Hook) -> Result<ExitCode> {
     let (name, operation) = (&*options.domain.to_string_lossy(), options.operation.as_str());
     let reason = options.more.get(1).and_then(|reason| reason.to_str()).unwrap_or("-");
-    let call = Call { name, operation, reason, xml: "" };
+    let call = Call { name, operation, reason, xml: "", is_incoming: incoming::take(name) };
     match operation {
         "prepare" => prepare(&Call { xml: &read_xml()?, ..call })?,
         "migrate" | "restore" => prepare_incoming(&Call { xml: &read_xml()?, ..call })?,
@@ -59,18 +84,20 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 fn prepare(call: &Call<'_>) -> Result<()> {
     // The lock comes first, so that a refused domain touches no disk.
     domains::hook(call, launch)?;
-    exports::start(call.xml)?;
+    exports::start(call.xml, call.is_incoming)?;
     revert::before_start(call.name, call.xml)
 }
 
 /// Starts the exports of a domain that arrives by a migration, or from a saved state.
 fn prepare_incoming(call: &Call<'_>) -> Result<()> {
-    if call.operation == "migrate" {
+    let is_migration = call.operation == "migrate";
+    if is_migration {
         lunfs_vm::libvirt::wait_until_released(call.xml)?;
     }
-    exports::start(call.xml)?;
-    // The note of a migration comes last, since `prepare` must follow it soon.
-    domains::hook(call, launch)
+    exports::start(call.xml, is_migration)?;
+    domains::hook(call, launch)?;
+    // Last, since `prepare` must follow it soon.
+    if is_migration { incoming::note(call.name) } else { Ok(()) }
 }
 
 /// Ends the exports and the lock of a domain that has ended. Failures are only printed.
@@ -85,12 +112,15 @@ fn release(call: &Call<'_>) {
 /// Copies the XML of a domain or a disk from stdin to stdout, with its disks switched.
 pub fn xml(options: &Xml) -> Result<ExitCode> {
     let old = read_xml()?;
-    let new = match options.undo {
+    let mut new = match options.undo {
         true => exports::with_mount(&old)?,
         false => exports::with_exports(&old)?,
     };
+    if let Some(attachment) = options.attachment {
+        new = exports::with_attachment(&new, attachment.into())?;
+    }
     if options.start {
-        exports::start(&new)?;
+        exports::start(&new, false)?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
     }

@@ -149,7 +149,7 @@ enum Command {
     Attach(attach::Attach),
     /// Undo `attach` after the VM has stopped
     Detach(attach::Detach),
-    /// Switch the files of a libvirt domain to file exports
+    /// Switch the files of a libvirt domain to exports
     ///
     /// Copies the XML of a domain or a disk from stdin to stdout. It switches the raw and qcow2
     /// images, UEFI variables and TPM state on mounted volumes, and names those that it cannot.

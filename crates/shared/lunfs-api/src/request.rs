@@ -99,8 +99,8 @@ requests! {
         /// has the disk.
         #[serde(default)]
         incoming: bool,
-        /// A file export for a VM manager: it ends when it is unused, and is refused where the
-        /// mount serves better.
+        /// An export for a VM manager, which ends when it is unused. A file export is refused where
+        /// the mount serves better. The client of a socket is known to reconnect.
         #[serde(default)]
         managed: bool,
         /// A file export for the state of a TPM: it can be mapped, and does not shrink.

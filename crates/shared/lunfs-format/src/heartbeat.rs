@@ -31,6 +31,9 @@ const KNOWS_SUBEXTENTS: u64 = 1 << 63;
 const NOTES_CHANGES: [u8; 6] = *b"notes5";
 /// Precedes that from 0.6.0 on.
 const KNOWS_ANCHORS: [u8; 4] = *b"anch";
+/// Precedes that from 0.7.0 on. An older host has it by chance once in 65,536 mounts, so the safety
+/// of no data may rest on it.
+const MANAGES_SOCKETS: [u8; 2] = *b"v7";
 /// The top of a nonce whose next byte is a `Tag`. Older versions accept any nonce.
 const TAGGED: u64 = 0xc0_ded5;
 
@@ -238,6 +241,7 @@ impl Heartbeat {
 
     /// The `run` of a process of this version.
     pub fn new_run(mut random: [u8; 16]) -> [u8; 16] {
+        random[4..6].copy_from_slice(&MANAGES_SOCKETS);
         random[6..10].copy_from_slice(&KNOWS_ANCHORS);
         random[10..].copy_from_slice(&NOTES_CHANGES);
         random
@@ -246,6 +250,11 @@ impl Heartbeat {
     /// Whether the host's version notes its changes in the listings of dead daemons.
     pub fn notes_changes(&self) -> bool {
         self.run.ends_with(&NOTES_CHANGES)
+    }
+
+    /// Whether the host's version gives the domains of libvirt their vhost-user-blk exports.
+    pub fn manages_sockets(&self) -> bool {
+        self.knows(Feature::Anchors) && self.run[4..6] == MANAGES_SOCKETS
     }
 
     /// Whether the host's version supports a feature, and follows the upgrade to it.

@@ -47,6 +47,6 @@ pub use guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};
 pub use mount_table::{Mount, mounts};
 pub use mutex::locked;
 pub use random::random_bytes;
-pub use run::export_names::FILE_EXPORTS;
+pub use run::export_names::{FILE_EXPORTS, SOCKET_EXPORTS};
 pub use run::moved::file_exports;
 pub use signals::{Reload, Signals, sighup_unmounts};

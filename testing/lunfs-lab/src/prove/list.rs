@@ -374,6 +374,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: ha::libvirt::run,
     },
     Scenario {
+        name: "ha-vhost",
+        about: "a libvirt guest on vhost-user-blk keeps its records through all that lunfs does",
+        plan: Plan::takes(6),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: ha::vhost::run,
+    },
+    Scenario {
         name: "recipes",
         about: "the manual's recipes for LUKS, limits and a shared directory work under libvirt",
         plan: Plan::takes(2),

@@ -42,8 +42,8 @@ struct Subject {
 struct Pass<'p> {
     volumes: Volumes,
     mounts: Vec<Mount>,
-    /// The exports by mount point, with the time of each list.
-    exports: &'p mut BTreeMap<PathBuf, (Vec<Export>, Instant)>,
+    /// The exports by mount point, with the time of each list. `None`: its daemon has not answered.
+    exports: &'p mut BTreeMap<PathBuf, (Option<Vec<Export>>, Instant)>,
 }
 
 /// Never returns.
@@ -139,7 +139,7 @@ impl Pass<'_> {
             }
             () => None,
         };
-        let of_export = fault.is_none().then(|| self.export_trouble(subject, qemu)).flatten();
+        let of_export = fault.is_none().then(|| self.export_trouble(subject, qemu, &xml)).flatten();
         let storage = self.dead_disk(qemu, &xml).or(fault).or(of_export);
         storage.or(held.map(|(kind, text)| Cause::new(kind, text))).or(of_state(&xml))
     }
@@ -168,14 +168,33 @@ impl Pass<'_> {
         })
     }
 
-    fn export_trouble(&mut self, subject: &Subject, qemu: &Process) -> Option<Cause> {
-        let open: BTreeSet<String> = qemu.open_files().map(|(_, path)| encode(path)).collect();
-        subject.volumes.iter().find_map(|point| {
+    fn export_trouble(
+        &mut self,
+        subject: &Subject,
+        qemu: &Process,
+        xml: &Xml<'_>,
+    ) -> Option<Cause> {
+        let mut unserved = BTreeSet::from_iter(xml.sockets());
+        let mut open = unserved.clone();
+        open.extend(qemu.open_files().map(|(_, path)| encode(path)));
+        let mut is_complete = true;
+        for point in &subject.volumes {
             let list =
                 || control::poll(&mounted_at(point).ok()?, request::Exports, INTERVAL * 3).ok();
             let entry = self.exports.entry(point.clone());
-            let (all, _) = entry.or_insert_with(|| (list().unwrap_or_default(), boottime()));
-            all.iter().filter(|export| open.contains(&export.socket)).find_map(of_export)
-        })
+            let (all, _) = entry.or_insert_with(|| (list(), boottime()));
+            is_complete &= all.is_some();
+            for export in all.iter().flatten().filter(|export| open.contains(&export.socket)) {
+                unserved.remove(&export.socket);
+                if let Some(cause) = of_export(export) {
+                    return Some(cause);
+                }
+            }
+        }
+        // QEMU tries to reconnect for good, and its guest sees no error. A list may be older than
+        // the export, and a move ends the export for a moment.
+        let is_lost = |socket: &&String| is_complete && !Path::new(&decode(socket)).exists();
+        let socket = unserved.iter().find(is_lost)?;
+        Some(Cause::new(Kind::NoVolume, format!("nothing is exported at {socket}")))
     }
 }

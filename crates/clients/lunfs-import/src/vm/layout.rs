@@ -166,7 +166,8 @@ impl Layout {
         let stem = file_name(&name);
         let mut placement =
             Placement { name, connections, devices: *devices, qemu: *qemu, ..Placement::default() };
-        let mut new = NewVm { task: ids::task(&key), ..NewVm::default() };
+        let mut new =
+            NewVm { task: ids::task(&key), attachment: order.attachment, ..NewVm::default() };
         let mut tpm = None;
         let disks;
         let config;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use lunfs_mover::job::Options;
+use lunfs_vm::Preferred;
 use lunfs_vm::translate::{Devices, Mapping};
 
 use super::inspect::Adjustments;
@@ -32,6 +33,8 @@ pub struct Order<'a> {
     pub map: Vec<Mapping>,
     /// Each VM is added to its manager on this machine.
     pub registers: bool,
+    /// How libvirt then attaches its disks; `None` for the default.
+    pub attachment: Option<Preferred>,
     /// It is for several VMs.
     pub is_batch: bool,
     /// The virtual hardware. With [`Devices::Converted`], virt-v2v prepares the guests for it.

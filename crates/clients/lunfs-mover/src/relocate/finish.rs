@@ -185,10 +185,11 @@ impl<'a> Finish<'a> {
     fn remove_source(&mut self, new: &History) -> Result<()> {
         assert_eq!(self.role.kind, RoleKind::Moved, "R31: only a commit gives up the source");
         let MoveRequest { source, to, keeps_name, .. } = *self.order;
-        let has_vm = !self.role.parked.is_empty();
-        if has_vm {
+        let has_parked = !self.role.parked.is_empty();
+        if has_parked {
             await_release(source);
         }
+        let has_vm = has_parked || self.role.exports.iter().any(is_managed_socket);
         // Again: the source may have been promoted during the steps since the first check.
         self.ensure_replaced_by(new)?;
         let is_linked = has_vm && !keeps_name || link::is_linked(source)?;
@@ -205,6 +206,11 @@ impl<'a> Finish<'a> {
             .push(format!("{old} is now a link to it: keep that while a VM has the old name"));
         Ok(())
     }
+}
+
+/// Whether an export is of a domain that names its disk by the socket.
+fn is_managed_socket(export: &Request) -> bool {
+    matches!(export, Request::Export { protocol: Protocol::VhostUserBlk, managed: true, .. })
 }
 
 /// Waits while the exports that were passed on lock the old disk. The deletion reports any refusal.

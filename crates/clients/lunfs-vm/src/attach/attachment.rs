@@ -26,7 +26,7 @@ use super::backing::{Backing, chain_of};
 
 const LOCKS: &str = "/run/lunfs/attaching";
 /// Moves of a file within its pool that one start follows.
-const MOVES_MAX: u32 = 3;
+pub(super) const MOVES_MAX: u32 = 3;
 /// How long a VM may take to open its path.
 const START_MAX: Duration = Duration::from_secs(120);
 
@@ -215,7 +215,7 @@ fn touch(link: &Path) -> Result<()> {
 
 /// Excludes the other commands that attach a path: VMs with one ISO image start together. Each of
 /// them ends within the timeouts of its requests.
-fn lock(path: &Path) -> Result<fs::File> {
+pub(super) fn lock(path: &Path) -> Result<fs::File> {
     create_directories(path)
         .with_context(|| format!("cannot create the directory of {}", path.display()))?;
     lock_named(&digest(&path.to_string_lossy())[..2])
@@ -238,12 +238,12 @@ fn remove_link(path: &Path) -> Result<()> {
         .with_context(|| format!("cannot remove {}", path.display()))
 }
 
-fn lunfs() -> Command {
+pub(super) fn lunfs() -> Command {
     Command::new("/proc/self/exe")
 }
 
 /// Runs a command without its output. Its message becomes the error.
-fn run(command: &mut Command) -> Result<()> {
+pub(super) fn run(command: &mut Command) -> Result<()> {
     let output = command.output().context("cannot run lunfs")?;
     let message = String::from_utf8_lossy(&output.stderr);
     require!(output.status.success(), Failed, "{}", message.trim().trim_start_matches("lunfs: "));

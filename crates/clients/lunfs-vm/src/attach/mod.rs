@@ -4,11 +4,13 @@
 //! |---|---|
 //! | [`backing`] | the backing chain of a qcow2 image |
 //! | [`attachment`] | the export or link through which a VM opens one file |
+//! | [`socket`] | the vhost-user-blk export of a disk |
 //! | [`loop_device`] | the loop device of a file |
 
 pub mod attachment;
 pub mod backing;
 pub mod loop_device;
+pub mod socket;
 
 use std::path::{Path, PathBuf};
 

@@ -3,6 +3,7 @@
 use lunfs_sys::FILE_EXPORTS;
 use lunfs_terminal::out::errln;
 
+use super::vhost;
 use super::xml::{Layer, Place, TpmState, Xml, child};
 
 /// A disk as the old definition names it, and its new path.
@@ -28,7 +29,7 @@ pub struct NewFiles<'a> {
 impl NewDisk<'_> {
     fn replaces(&self, layer: &Layer<'_>) -> bool {
         match layer.place {
-            Place::File(_) => layer.file() == self.named,
+            Place::File(_) | Place::Vhost(_) => layer.file() == self.named,
             place => {
                 self.stored_as.is_some_and(|(pool, volume)| place == Place::Volume(pool, volume))
             }
@@ -45,6 +46,13 @@ impl Xml<'_> {
                 errln!("the definition does not name {path}: add it, or export it at its socket");
             }
             for layer in self.layers().filter(is_wanted) {
+                if layer.vhost_disk().is_some() {
+                    edits.extend(vhost::to_socket_of(&layer, path).unwrap_or_else(|why| {
+                        errln!("{path} gets a file export, without its serial: {why:#}");
+                        vhost::to_file(&layer, path, None)
+                    }));
+                    continue;
+                }
                 let export = if layer.path() == layer.file() { "" } else { FILE_EXPORTS };
                 edits.extend(layer.set_path(&format!("{export}{path}")));
             }

@@ -1,35 +1,59 @@
-//! File exports for the domains of libvirt.
+//! The exports of libvirt's domains.
 //!
 //! A hook cannot change a domain at its start. So the domain names the path of the export, and the
-//! hook puts the export there, or else a link to the file on the mount.
+//! hook puts the export there. In place of a file export, that may be a link to the mount.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
-use lunfs_client::failure::{failure_of, require};
+use lunfs_api::reply::HostState;
+use lunfs_api::request;
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{failure_of, is_no_disk, refuse, require};
+use lunfs_client::local_files::read_note;
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{finish, resolve};
 use lunfs_terminal::out::errln;
 
 use super::pools::{self, PoolKind};
-use super::state;
 use super::switch::{self, Below, Source};
+use super::xml::Xml;
+use super::{state, users, vhost};
 use crate::attach::attachment::{Attachment, Content};
 use crate::attach::backing::{Backing, chain_of};
+use crate::attach::socket::{self, Start};
+use crate::manager::Preferred;
+
+/// Has `1` if SELinux is enforced.
+const ENFORCING: &str = "/sys/fs/selinux/enforce";
 
 /// Switches the files of a domain or a disk that are on volumes to their exports.
 pub fn with_exports(xml: &str) -> Result<String> {
     switch::with_exports(xml, &Volumes { warns: true })
 }
 
-/// Like [`with_exports`], but silent about the files that are yet to be created.
-pub(super) fn with_exports_of_existing(xml: &str) -> Result<String> {
-    switch::with_exports(xml, &Volumes { warns: false })
+/// Switches the exported disks of a domain or a disk to an attachment.
+pub fn with_attachment(xml: &str, attachment: Preferred) -> Result<String> {
+    match attachment {
+        Preferred::File => vhost::without_sockets(xml, &Volumes { warns: true }),
+        Preferred::VhostUserBlk => vhost::with_sockets(xml, &Volumes { warns: true }),
+    }
+}
+
+/// Both, but silent about the files that are yet to be created.
+pub(super) fn for_new_domain(xml: &str, attachment: Option<Preferred>) -> Result<String> {
+    let xml = switch::with_exports(xml, &Volumes { warns: false })?;
+    if attachment.is_none() && read_note(ENFORCING.as_ref())?.is_some_and(|on| on.trim() == "1") {
+        errln!("its disks get file exports: SELinux would keep QEMU from the sockets of lunfs");
+        return Ok(xml);
+    }
+    with_attachment(&xml, attachment.unwrap_or(Preferred::VhostUserBlk))
 }
 
 /// Switches all exports of a domain or a disk to their files on the mount.
 pub fn with_mount(xml: &str) -> Result<String> {
-    switch::with_mount(xml, on_mount)
+    switch::with_mount(&with_attachment(xml, Preferred::File)?, on_mount)
 }
 
 /// Where a file is now, for a domain that opens it without the hook.
@@ -83,8 +107,45 @@ impl switch::Files for Volumes {
     }
 }
 
-/// Starts the exports that a domain or a disk names.
-pub fn start(xml: &str) -> Result<()> {
+impl vhost::Disks for Volumes {
+    fn ensure_fit(&self, path: &str) -> Result<()> {
+        let disk = Disk::find(&finish::usable(Path::new(path))?)?;
+        match disk.history() {
+            Err(error) if is_no_disk(&error) => {
+                refuse!(Unsupported, "it is a plain file, which `lunfs disk convert` makes a disk")
+            }
+            history => history?,
+        };
+        require!(disk.xattr(SHARED_XATTR)?.is_none(), Unsupported, "it is a shared disk");
+        // Such a machine would start no export for the domain, and its QEMU would wait for good.
+        let mut hosts = disk.call(request::Hosts)?;
+        hosts.retain(|host| matches!(host.state, HostState::Live | HostState::Joining));
+        let mut hosts = hosts.into_iter().filter_map(|host| host.heartbeat);
+        match hosts.find(|host| host.manages_sockets != Some(true)) {
+            Some(old) => refuse!(Unsupported, "host {} runs a lunfs before 0.7.0", old.name),
+            None => Ok(()),
+        }
+    }
+
+    fn serial_of(&self, path: &str) -> Result<String> {
+        Disk::find(&finish::usable(Path::new(path))?)?.serial()
+    }
+
+    fn keeps(&self, path: &str, why: &str) {
+        errln!("{path} keeps its file export: {why}");
+    }
+}
+
+/// Starts the exports that a domain or a disk names. With `is_incoming`, it migrates to this
+/// machine.
+pub fn start(xml: &str, is_incoming: bool) -> Result<()> {
+    let parsed = Xml::parse(xml)?;
+    for layer in parsed.layers() {
+        let Some(disk) = layer.vhost_disk() else { continue };
+        let start = Start { user: users::of_qemu(&parsed)?, is_incoming };
+        let started = vhost::ensure_reconnects(&layer).and_then(|()| socket::start(disk, start));
+        started.with_context(|| format!("cannot export {disk} by vhost-user-blk"))?;
+    }
     for Source { attachment, below } in switch::sources(xml)? {
         attachment.start()?;
         if attachment.content == Content::Tpm {
@@ -126,6 +187,9 @@ fn is_same_file(one: &str, other: &str) -> Result<bool> {
 
 /// Ends the exports of a domain that has ended. The failures of single ones are only printed.
 pub fn end(xml: &str) -> Result<()> {
+    for disk in Xml::parse(xml)?.layers().filter_map(|layer| layer.vhost_disk()) {
+        socket::end(disk).unwrap_or_else(|e| errln!("{e:#}"));
+    }
     for Source { attachment, .. } in switch::sources(xml)? {
         attachment.end().unwrap_or_else(|e| errln!("{e:#}"));
     }

@@ -64,6 +64,7 @@ fn file_of(layer: &Layer<'_>) -> Option<File> {
             stored_as = Some((pool.into(), volume.into()));
             of_volume(pool, volume, pools::kind(pool))
         }
+        Place::Vhost(disk) => Attachment::Export(disk.into()),
         Place::Socket(path) if layer.node.attribute("type") == Some("vhostuser") => {
             Attachment::VhostUser(path.into())
         }
@@ -81,7 +82,8 @@ fn file_of(layer: &Layer<'_>) -> Option<File> {
         stored_as,
         is_written: role == Role::Disk && child(layer.node, "readonly").is_none(),
         is_optional: of_source("startupPolicy") == Some("optional"),
-        is_excluded: layer.node.attribute("snapshot") == Some("no"),
+        // libvirt demands this of every disk on vhost-user.
+        is_excluded: layer.node.attribute("snapshot") == Some("no") && layer.vhost_disk().is_none(),
     })
 }
 

@@ -2,9 +2,11 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `xml`, `switch`, [`copy`] | read the XML; switch it to exports; to restored files. No I/O |
+//! | `xml` | reads the XML. No I/O |
+//! | `switch`, `vhost`, [`copy`] | switch it to file exports; to sockets; to restored files |
 //! | `domain`, [`pools`] | the files and the commands of a domain; of a storage pool |
-//! | `files` | the files of a domain |
+//! | `files`, `users` | the files of a domain; the users of its programs |
+//! | [`incoming`] | tells the destination of a migration from a start |
 //! | [`exports`], [`revert`] | what the hook does for them; also for a revert to a snapshot |
 //! | [`state`] | creates UEFI variables and the state of a TPM on a volume |
 //! | [`autostart`] | starts the domains that have lacked a volume at boot |
@@ -19,10 +21,13 @@ pub mod copy;
 mod domain;
 pub mod exports;
 mod files;
+pub mod incoming;
 pub mod pools;
 pub mod revert;
 pub mod state;
 mod switch;
+mod users;
+mod vhost;
 mod xml;
 
 use std::fs;
@@ -210,7 +215,7 @@ impl Hypervisor for Libvirt {
 
     fn define(&self, new: &NewVm) -> Result<()> {
         self.reserve(new)?;
-        define(&exports::with_exports_of_existing(&new.definition)?)?;
+        define(&exports::for_new_domain(&new.definition, new.attachment)?)?;
         state::complete(&Domain::named(&new.name))
     }
 

@@ -10,36 +10,20 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_client::disk::unique;
-use lunfs_client::local_files::read_note;
 use lunfs_terminal::out::errln;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::domain::{Domain, define};
-use super::exports;
 use super::xml::{TpmState, Xml, exported_file};
+use super::{exports, users};
 use crate::command;
 
-const SETTINGS: &str = "/etc/libvirt/qemu.conf";
-/// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
-const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
 /// swtpm cannot grow its file through an export.
 const TPM_SIZE: u64 = 4 << 20;
 
-/// The ID of the user that libvirt runs swtpm as. `None`: that is root.
-fn tpm_user() -> Result<Option<u32>> {
-    let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    let values = settings.lines().filter_map(|line| line.trim().strip_prefix("swtpm_user"));
-    let set = values.filter_map(|value| value.split('"').nth(1)).next_back();
-    let id_of = |user: &str| match user.strip_prefix('+') {
-        Some(id) => id.parse().ok(),
-        None => command::run(&["id", "-u", user]).ok()?.trim().parse().ok(),
-    };
-    Ok(set.map_or_else(|| TPM_USERS.into_iter().find_map(id_of), id_of))
-}
-
 /// Lets libvirt's swtpm open its state. libvirt runs `swtpm_setup` before it changes any owner.
 pub fn give_to_swtpm(path: &Path) -> Result<()> {
-    let user = tpm_user()?.filter(|_| rustix::process::geteuid().is_root());
+    let user = users::of_tpm()?.filter(|_| rustix::process::geteuid().is_root());
     lchown(path, user, None).with_context(|| format!("cannot give {} to swtpm", path.display()))
 }
 
@@ -82,7 +66,7 @@ fn new_tpm() -> Result<Vec<u8>> {
 
 /// Creates the file of a new TPM, unless it exists.
 pub fn create_tpm(path: &Path) -> Result<()> {
-    let user = tpm_user()?;
+    let user = users::of_tpm()?;
     create(path, |file| {
         file.write_all(&new_tpm()?)?;
         file.set_len(TPM_SIZE)?;

@@ -6,8 +6,11 @@ mod disks;
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use lunfs_sys::FILE_EXPORTS;
+use lunfs_sys::text::encode;
+use lunfs_sys::{FILE_EXPORTS, SOCKET_EXPORTS};
 use roxmltree::{Document, Node};
+
+use crate::attach::socket;
 
 /// A range of the XML, and its replacement.
 pub type Edit = (Range<usize>, String);
@@ -22,7 +25,9 @@ pub enum Place<'d> {
     File(&'d str),
     /// A pool, and a volume in it.
     Volume(&'d str, &'d str),
-    /// A socket of NBD or vhost-user-blk.
+    /// A disk, at whose socket the hook exports it by vhost-user-blk.
+    Vhost(&'d str),
+    /// Any other socket of NBD or vhost-user-blk.
     Socket(&'d str),
     /// A device, a directory or a server.
     Other,
@@ -135,6 +140,12 @@ impl<'x> Xml<'x> {
             .filter_map(Layer::of)
     }
 
+    /// The encoded sockets at which the hook exports its disks.
+    pub fn sockets(&self) -> impl Iterator<Item = String> {
+        let disks = self.layers().filter_map(|layer| layer.vhost_disk());
+        disks.map(|disk| encode(format!("{SOCKET_EXPORTS}{disk}")))
+    }
+
     /// The SCSI devices of the machine that it uses directly.
     pub(super) fn scsi_devices(&self) -> impl Iterator<Item = String> {
         let is_scsi =
@@ -201,8 +212,12 @@ impl<'d> Layer<'d> {
         }
         let socket =
             source.attribute("path").or_else(|| child(source, "host")?.attribute("socket"));
+        let is_vhost = node.attribute("type") == Some("vhostuser");
         let place = match (source.attribute("pool").zip(source.attribute("volume")), socket) {
             (Some((pool, volume)), _) => Place::Volume(pool, volume),
+            (_, Some(path)) if is_vhost => {
+                socket::disk_of(path).map_or(Place::Socket(path), Place::Vhost)
+            }
             (_, socket) => socket.map_or(Place::Other, Place::Socket),
         };
         Some(Layer { node, place, range: source.range() })
@@ -213,9 +228,14 @@ impl<'d> Layer<'d> {
         if let Place::File(path) = self.place { Some(path) } else { None }
     }
 
-    /// Its path if it is a file, with that of the file on the mount in place of an export.
+    /// Its disk, if the hook exports that by vhost-user-blk.
+    pub fn vhost_disk(&self) -> Option<&'d str> {
+        if let Place::Vhost(disk) = self.place { Some(disk) } else { None }
+    }
+
+    /// The path of its file, with that on the mount in place of an export of the hook.
     pub fn file(&self) -> Option<&'d str> {
-        self.path().map(|path| exported_file(path).unwrap_or(path))
+        self.path().map(|path| exported_file(path).unwrap_or(path)).or(self.vhost_disk())
     }
 
     /// Whether it is a disk, and no removable medium.
@@ -242,7 +262,7 @@ impl<'d> Layer<'d> {
                 (of_source("volume"), String::new()),
                 (of_source("mode"), String::new()),
             ],
-            Place::Socket(_) | Place::Other => Vec::new(),
+            Place::Vhost(_) | Place::Socket(_) | Place::Other => Vec::new(),
         };
         edits.into_iter().filter_map(|(range, text)| Some((range?, text))).collect()
     }

@@ -209,6 +209,7 @@ impl Session {
         if self.succession.resumes {
             self.exports.restore(&self.saved, &kept).await;
         }
+        self.exports.continue_managed_sockets(&self.saved).await;
         match self.succession.is_supervised {
             // A fenced host could not restore them. The list stays as it is for the next daemon.
             true if self.volume.stopped().is_some() => {}

@@ -1,6 +1,6 @@
 //! The counters of an export, which its guest thread and the core thread raise.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lunfs_api::reply::ExportIo;
@@ -50,6 +50,8 @@ pub struct IoCounts {
     pub direct: Counter,
     /// The others.
     pub copied: Counter,
+    /// The last guest has shared memory that is not on hugetlbfs.
+    pub has_small_pages: AtomicBool,
     kinds: [OfKind; NAMES.len()],
     /// Until when a guest counts as waiting for space.
     waits_until: AtomicU64,

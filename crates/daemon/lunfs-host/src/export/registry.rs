@@ -22,6 +22,7 @@ mod clients;
 mod end;
 mod files;
 mod loop_device;
+mod managed;
 mod passage;
 mod read_only;
 mod saved;
@@ -100,7 +101,7 @@ pub(crate) struct ExportOptions {
     pub raw: bool,
     /// Its first NBD client is the destination of a migration.
     pub incoming: bool,
-    /// A file export that ends when it is unused.
+    /// It is for a VM manager, and ends when it is unused.
     pub managed: bool,
     /// A file export can be mapped, and does not shrink.
     pub tpm: bool,
@@ -133,6 +134,8 @@ pub(crate) struct Exports {
     /// The daemon leaves for a restart.
     pub has_successor: Cell<bool>,
     saved_in: RefCell<Option<SavedList>>,
+    /// The list of the managed sockets, which every mount keeps.
+    managed_in: OnceCell<SavedList>,
     suspended: RefCell<BTreeMap<FileId, suspend::Suspended>>,
 }
 
@@ -150,6 +153,7 @@ struct Export {
     through: Option<Mount>,
     clients: Cell<usize>,
     pids: RefCell<Vec<i32>>,
+    /// Also notified when a manager asks for the export again.
     client_left: Notify,
     ending: watch::Sender<bool>,
     /// It has ended with its daemon, and the next one may continue it.
@@ -203,6 +207,7 @@ impl Exports {
             is_closed: Cell::new(false),
             has_successor: Cell::new(false),
             saved_in: RefCell::default(),
+            managed_in: OnceCell::new(),
             suspended: RefCell::default(),
         })
     }
@@ -271,6 +276,7 @@ impl Exports {
             copied: export.counts.copied.get(),
             io: Some(export.counts.describe()),
             waits_for_space: Some(export.counts.waits_for_space()),
+            needs_huge_pages: Some(export.needs_huge_pages()),
             // These identify the exported file across mounts. A copy of a volume has the same
             // identity but another LUN.
             volume: Some(self.volume.superblock().identity.to_string()),

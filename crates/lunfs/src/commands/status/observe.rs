@@ -186,7 +186,15 @@ fn add_local_facts(point: &Path, facts: &mut Facts) {
         let files = unserved(point, &facts.exports);
         facts.unserved = checked(&mut facts.unchecked, "the file exports", files);
     }
+    facts.lacks_shared_huge_pages = has_huge_pages("enabled") && !has_huge_pages("shmem_enabled");
     facts.pool = watched::beside(&encode(point));
+}
+
+/// Whether a setting of the kernel gives huge pages to memory for which QEMU asks for them. A
+/// kernel without huge pages lacks the file.
+fn has_huge_pages(setting: &str) -> bool {
+    let text = std::fs::read_to_string(format!("/sys/kernel/mm/transparent_hugepage/{setting}"));
+    text.is_ok_and(|text| !text.contains("[never]") && !text.contains("[deny]"))
 }
 
 /// The file exports of an earlier daemon that the current one has not continued.

@@ -281,6 +281,10 @@ fn faults_of_exports() -> Vec<Fault<Observation>> {
             [missing, differing].map(|all| all.iter().map(|line| (*line).into()).collect());
         with_facts(|facts| facts.lists = Disagreements { missing, differing })
     };
+    let lacks_huge_pages = |facts: &mut Facts| {
+        facts.lacks_shared_huge_pages = true;
+        facts.exports[0].needs_huge_pages = Some(true);
+    };
     vec![
         (export("moved"), Warning, "export_moved", "rename it back"),
         (export("replaced"), Critical, "export_replaced", "had this name"),
@@ -298,6 +302,7 @@ fn faults_of_exports() -> Vec<Fault<Observation>> {
         (lists(&["a:1"], &[]), Warning, "export_missing", "a:1"),
         (lists(&[], &["a:2"]), Warning, "export_differs", "a:2"),
         (with_facts(|facts| facts.unserved = vec!["/f".into()]), Critical, "export_unserved", "/f"),
+        (with_facts(lacks_huge_pages), Warning, "small_pages", "huge-pages.conf"),
     ]
 }
 

@@ -73,6 +73,10 @@ record! {
         /// A guest's write found no space in the last 10 s; absent with older daemons.
         #[key(optional)]
         pub waits_for_space: Option<bool>,
+        /// A manager has started it for a guest that shares its memory, which is not on hugetlbfs;
+        /// absent with older daemons.
+        #[key(optional)]
+        pub needs_huge_pages: Option<bool>,
         /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
         /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `socket_lost`,
         /// `write_protected`, `no_keeper`, `client_gone`, `unknown`; absent with older daemons.

@@ -12,6 +12,8 @@ use crate::run::{EXPORT_LOCK, lock_names};
 
 /// File exports appear below it by default, each under the path of its disk.
 pub const FILE_EXPORTS: &str = "/run/lunfs-disks";
+/// The sockets of the disks that libvirt's hook exports by vhost-user-blk, likewise.
+pub const SOCKET_EXPORTS: &str = "/run/lunfs-vhost";
 
 /// Runs `change`, which creates or removes the name `path`.
 pub fn change_name<T>(path: &Path, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {

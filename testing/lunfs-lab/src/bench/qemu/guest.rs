@@ -65,7 +65,7 @@ impl Guest {
     }
 
     /// Its QEMU, if it has one.
-    pub fn process(&self) -> Option<Pid> {
+    pub fn qemu(&self) -> Option<Pid> {
         match &self.server {
             Export::Qemu(daemon) => Some(Pid::from_child(daemon)),
             Export::Lunfs(_) => None,

@@ -243,7 +243,7 @@ impl<'a> Sides<'a> {
     }
 
     fn cpu(&self, side: usize) -> Result<Duration> {
-        let guests = self.guests[side].iter().map(Guest::process);
+        let guests = self.guests[side].iter().map(Guest::qemu);
         let daemon = self.host.daemon().filter(|_| matches!(side, FILE | VHOST));
         guests.chain([daemon]).map(cpu::of_process).sum()
     }

@@ -22,6 +22,7 @@ const VMS: [&str; 3] = ["db", "web", "mail"];
 /// From the last heartbeat, which is up to a second before the kill.
 const HOLD_OFF: Duration = Duration::from_secs(6);
 const SUITES: &[&str] = &["bookworm-backports", "bookworm"];
+const NEWER_SUITES: &[&str] = &["trixie-backports", "trixie"];
 const PACKAGES: &[&str] = &[
     "libvirt-daemon",
     "libvirt0",
@@ -153,6 +154,12 @@ pub fn run(params: &Params) -> Result<Measurement> {
 /// Unpacks libvirt and QEMU, once.
 pub fn packages() -> Result<PathBuf> {
     packages::unpack_from(SUITES, "libvirt", |lists| lists.with_dependencies(PACKAGES))
+}
+
+/// The same for the next release of Debian, with its C library.
+pub fn newer_packages() -> Result<PathBuf> {
+    let select = |lists: &packages::Lists| lists.with_all_dependencies(PACKAGES);
+    packages::unpack_from(NEWER_SUITES, "newer-libvirt", select)
 }
 
 /// Boots a machine with libvirt and an agent.

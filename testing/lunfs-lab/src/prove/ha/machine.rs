@@ -68,6 +68,16 @@ impl Machine {
         .map(drop)
     }
 
+    /// Mounts `ds2.img` and `ds3.img` too.
+    pub fn with_further_volumes(self) -> Result<Machine> {
+        let name = self.name;
+        self.run(&format!(
+            "for n in 2 3; do mkdir /run/ds$n
+            lunfs mount ds$n.img /run/ds$n --host {name} --log logs/{name}-$n.jsonl; done"
+        ))?;
+        Ok(self)
+    }
+
     /// Other machines reach its libvirt through this namespace's root.
     pub fn uri(&self) -> String {
         format!("qemu+unix:///system?socket=/proc/{}/root/run/libvirt/libvirt-sock", self.init.id())

@@ -6,6 +6,7 @@ pub mod machine;
 pub mod pool;
 pub mod recipes;
 pub mod tokens;
+pub mod vhost;
 
 use std::time::Duration;
 

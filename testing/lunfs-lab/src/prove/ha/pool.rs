@@ -72,12 +72,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
 }
 
 fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
-    let machine = libvirt::boot(world, name, tree)?;
-    machine.run(&format!(
-        "for n in 2 3; do mkdir /run/ds$n
-        lunfs mount ds$n.img /run/ds$n --host {name} --log logs/{name}-$n.jsonl; done"
-    ))?;
-    Ok(machine)
+    libvirt::boot(world, name, tree)?.with_further_volumes()
 }
 
 /// The victim dies when it has moved one of its two disks, and is moving the other.

@@ -1,7 +1,8 @@
 //! `vm-kinds`: each kind of VM goes through an import, a second import, HA with a failover, a
 //! backup, a restore and a drain, under Debian's libvirt. A new kind is one more row of [`KINDS`].
 //!
-//! The VMs have no system. QEMU's monitor writes to their disks in place of a guest.
+//! The VMs have no system. QEMU's monitor writes to their disks in place of a guest. It cannot
+//! reach a disk on vhost-user-blk, which `dd` writes instead.
 
 use std::fs;
 use std::io::Write as _;
@@ -23,6 +24,8 @@ struct Kind {
     name: &'static str,
     /// Further lines of its VMX.
     vmx: &'static str,
+    /// The script of `sed` for its definition, before that is registered.
+    edit: &'static str,
     /// What an administrator does to the stopped domain `$n` after its import.
     change: &'static str,
     /// Holds wherever it runs, and for its restored copy.
@@ -32,10 +35,10 @@ struct Kind {
 }
 
 const PLAIN: Kind =
-    Kind { dir: "plain", name: "plain", vmx: "", change: "", check: "true", stays: None };
+    Kind { dir: "plain", name: "plain", vmx: "", edit: "", change: "", check: "true", stays: None };
 const SHARED: &str = "scsi0:1.sharing = \"multi-writer\"\nscsi0:1.fileName = \"../node1/d1.vmdk\"";
 
-const KINDS: [Kind; 7] = [
+const KINDS: [Kind; 8] = [
     PLAIN,
     Kind {
         dir: "uefi",
@@ -63,10 +66,18 @@ const KINDS: [Kind; 7] = [
         name: "iso",
         vmx: "sata0.present = \"TRUE\"\nsata0:0.present = \"TRUE\"\n\
               sata0:0.deviceType = \"atapi-cdrom\"",
+        edit: "",
         change: "head -c 1M /dev/urandom >/run/ds1/tools.iso
             virsh change-media iso sdc /run/ds1/tools.iso --insert --config",
         check: "virsh domblklist \"$n\" | grep tools.iso",
         stays: Some("tools.iso"),
+    },
+    Kind {
+        dir: "virtio",
+        name: "virtio",
+        edit: "s/dev=.sd\\(.\\). bus=.sata./dev=\"vd\\1\" bus=\"virtio\"/; /type=.drive./d",
+        check: "[ $(virsh dumpxml \"$n\" | grep -c \"path='/run/lunfs-vhost/\") = 2 ]",
+        ..PLAIN
     },
     Kind { dir: "node1", name: "node1", vmx: SHARED, stays: Some(".raw"), ..PLAIN },
     Kind { dir: "node2", name: "node2", vmx: SHARED, ..PLAIN },
@@ -76,10 +87,17 @@ const KINDS: [Kind; 7] = [
 /// write that to each, and `has BYTE` reads it there.
 const FUNCTIONS: &str = r#"export RESTIC_REPOSITORY=repo RESTIC_PASSWORD=x LC_ALL=C.UTF-8
 disks() {
-    virsh domblklist "$n" | awk '/\.raw$/ && !/vmware-shared/ { print $1, $2 }' | grep .
+    virsh domblklist "$n" | awk '/\.raw$/ && !/vmware-shared/ { print $1, $2 }' |
+        while read -r target file; do
+            case $file in /run/lunfs-vhost/*) file=$(echo /run/ds?/${file#*/ds?/}) ;; esac
+            echo "$target" "$file"
+        done | grep .
 }
 mark() {
     disks | while read -r target file; do
+        case $file in /run/ds*)
+            head -c 64k /dev/zero | tr '\0' "\\$1" | dd of=$file conv=notrunc,fsync; continue ;;
+        esac
         alias=$(virsh dumpxml "$n" --xpath "//disk[target/@dev='$target']/alias" | cut -d\" -f2)
         virsh qemu-monitor-command "$n" --hmp "qemu-io -d $alias \"write -f -P $1 0 64k\""
     done
@@ -141,12 +159,7 @@ fn verify(machine: &Machine, mark: u8) -> Result<()> {
 }
 
 fn boot(world: &World, name: &'static str, tree: &Path) -> Result<Machine> {
-    let machine = libvirt::boot_with_tpm_user(world, name, tree, "tss")?;
-    machine.run(&format!(
-        "for n in 2 3; do mkdir /run/ds$n
-        lunfs mount ds$n.img /run/ds$n --host {name} --log logs/{name}-$n.jsonl; done"
-    ))?;
-    Ok(machine)
+    libvirt::boot_with_tpm_user(world, name, tree, "tss")?.with_further_volumes()
 }
 
 /// Repeats the import, which must change no domain, copy nothing and advise nothing.
@@ -193,9 +206,11 @@ pub fn run(params: &Params) -> Result<Measurement> {
     for (number, kind) in (1..).zip(&KINDS) {
         kind.build(&world, number)?;
     }
-    first.run(&format!(
-        "{IMPORT}; sed -i s/kvm/qemu/ /run/ds1/*/*.xml; {IMPORT} --register; lunfs restart /run/ds1"
-    ))?;
+    first.run(&format!("{IMPORT}; sed -i s/kvm/qemu/ /run/ds1/*/*.xml"))?;
+    for kind in KINDS.iter().filter(|kind| !kind.edit.is_empty()) {
+        kind.run(&first, &format!("sed -i '{}' /run/ds1/$dir/*.xml", kind.edit))?;
+    }
+    first.run(&format!("{IMPORT} --register; lunfs restart /run/ds1"))?;
     for kind in &KINDS {
         kind.run(&first, &format!("{}\nvirsh start \"$n\"; mark 1", kind.change))?;
     }

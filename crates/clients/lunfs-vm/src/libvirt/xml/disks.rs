@@ -7,6 +7,7 @@ use lunfs_rules::ha::definition::{Chain, Disks, Merge, Side, Usage, Version};
 use roxmltree::Node;
 
 use super::{Layer, Xml, child, exported_file};
+use crate::attach::socket;
 
 /// What only a running domain has, and libvirt ignores in a config.
 const TRANSIENT: [&str; 2] = ["privateData", "mirror"];
@@ -21,7 +22,8 @@ fn image_of(node: Node<'_, '_>) -> String {
     let values = keys[usize::from(!source.has_attribute("pool"))].iter();
     let socket = child(source, "host").and_then(|host| host.attribute("socket"));
     let values = values.filter_map(|key| source.attribute(*key)).chain(socket);
-    let path = Vec::from_iter(values.map(|value| exported_file(value).unwrap_or(value))).join("/");
+    let on_mount = |value| exported_file(value).or(socket::disk_of(value)).unwrap_or(value);
+    let path = Vec::from_iter(values.map(on_mount)).join("/");
     format!("{}:{path}", format.unwrap_or("raw"))
 }
 

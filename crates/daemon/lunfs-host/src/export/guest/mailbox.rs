@@ -67,7 +67,7 @@ pub enum Reply<R: GuestRequest> {
 pub struct Mailbox<R: GuestRequest> {
     pub(super) bell: Wakeup,
     pub(super) cache: Arc<MapCache>,
-    pub(super) counts: Arc<IoCounts>,
+    pub counts: Arc<IoCounts>,
     pub(super) boot_trace: Arc<BootTrace>,
     replies: Mutex<Vec<Reply<R>>>,
     is_closed: AtomicBool,

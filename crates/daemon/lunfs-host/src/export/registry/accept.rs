@@ -16,6 +16,7 @@ use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
 use crate::export::machine::client_of;
 use crate::export::sockets::wait_for_first_byte;
+use crate::export::vhost_user_blk::Offer;
 use crate::export::{nbd, vhost_user_blk};
 
 /// Pause after a failed `accept`.
@@ -107,7 +108,8 @@ async fn admit_and_serve(
         let served = match attachment {
             Attachment::Client => nbd::serve(stream, Rc::clone(file), ended).await,
             Attachment::Guest => {
-                vhost_user_blk::serve(stream, peer, Rc::clone(file), export.queues, ended).await
+                let offer = Offer { queues: export.queues, limits_segments: !export.saved.managed };
+                vhost_user_blk::serve(stream, peer, Rc::clone(file), offer, ended).await
             }
         };
         file.exit(peer).await;

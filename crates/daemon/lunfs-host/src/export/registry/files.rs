@@ -7,8 +7,7 @@ use std::fs::File;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lunfs_api::reply::{self, ExportState, NewExport};
-use lunfs_core::FileId;
+use lunfs_api::reply::ExportState;
 use lunfs_core::export::TableStore as _;
 use lunfs_core::export::machine::Client;
 use lunfs_format::xattr::SHARED_XATTR;
@@ -77,19 +76,6 @@ impl Exports {
         state.offered_to.replace(saved.left_for.unwrap_or_default());
         state.table.replace(table);
         self.restore_one(saved.export, Start::Resumed(Rc::new(state))).await
-    }
-
-    /// The export that a repeated command asks for. Its time without a client starts again.
-    pub(super) async fn same_file_export(
-        &self,
-        id: FileId,
-        options: &ExportOptions,
-    ) -> Option<NewExport> {
-        let export = self.at(&options.socket).filter(|it| it.id == id && it.saved.is(options))?;
-        export.file_state()?.changed.send_replace(());
-        let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
-        let is_usable = !export.has_lost_socket().await;
-        is_usable.then_some(NewExport { not_yet: None, warning: Some(None), export: entry })
     }
 
     /// Mounts a new file export.

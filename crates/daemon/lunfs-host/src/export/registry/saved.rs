@@ -4,6 +4,7 @@
 //! - An export is restored by file ID, so a rename does not change the file behind a socket.
 //! - It is not restored if the name of one of its snapshots now refers to another snapshot.
 //! - Only a daemon that replaces a dead mount restores the list. Any other mount removes it.
+//!   Managed sockets are on a second list too (`managed`).
 //! - The list is replaced atomically. Versions share it, so new fields need defaults.
 
 use std::fs::{self, DirBuilder};
@@ -35,7 +36,7 @@ const DIRECTORY: &str = "/run/lunfs/saved";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedExport {
     file: (u64, u64),
-    protocol: Protocol,
+    pub(super) protocol: Protocol,
     pub(super) path: String,
     snapshot: Option<String>,
     since: Option<String>,
@@ -195,6 +196,11 @@ impl SavedList {
         self.0.with_extension("sock")
     }
 
+    /// The second list of the same mount point.
+    pub(super) fn of_managed_sockets(&self) -> SavedList {
+        SavedList(self.0.with_extension("managed"))
+    }
+
     pub fn remove(&self) {
         // It exists only for supervised mounts, and during a restart.
         drop(fs::remove_file(&self.0));
@@ -231,11 +237,15 @@ impl Exports {
 
     /// Starts the exports of the previous daemon, except those that the keeper has `kept`.
     pub async fn restore(&self, list: &SavedList, kept: &[String]) {
+        self.restore_if(list, |export| !kept.contains(&export.socket)).await;
+    }
+
+    pub(super) async fn restore_if(&self, list: &SavedList, is_due: impl Fn(&SavedExport) -> bool) {
         let saved = list.read().unwrap_or_else(|error| {
             tracing::error!(event = "export", %error, "the previous exports are not restored");
             Vec::new()
         });
-        for export in saved.into_iter().filter(|it| !kept.contains(&it.socket)) {
+        for export in saved.into_iter().filter(is_due) {
             let label = format!("{} at {}", export.path, export.socket);
             if let Err(error) = self.restore_one(export, Start::Restored).await {
                 let why = error.full_message();
@@ -264,7 +274,15 @@ impl Exports {
     }
 
     pub(super) fn save(&self) {
+        self.save_managed_sockets(|| self.to_restore());
         let Some(list) = &*self.saved_in.borrow() else { return };
+        if let Err(error) = list.write(&self.to_restore()) {
+            tracing::warn!(event = "export", %error, "exports will not be restored after a crash");
+        }
+    }
+
+    /// The exports that the next daemon would restore.
+    fn to_restore(&self) -> Vec<SavedExport> {
         let ours = |it: &Rc<Export>| (!it.is_passed()).then(|| it.saved.clone());
         let mut all: Vec<_> = self.list.borrow().iter().filter_map(ours).collect();
         for export in self.suspended.borrow().values().flat_map(|it| &it.exports) {
@@ -272,9 +290,7 @@ impl Exports {
                 all.push(export.clone());
             }
         }
-        if let Err(error) = list.write(&all) {
-            tracing::warn!(event = "export", %error, "exports will not be restored after a crash");
-        }
+        all
     }
 
     /// The current exports. Their sockets keep an owner or mode that was changed by hand.
@@ -334,7 +350,7 @@ impl Exports {
             "its name leads to another file, so its client would be refused"
         } else if let Some(state) = export.file_state() {
             state.obstacle_to_restart().await?
-        } else if assume_reconnect {
+        } else if assume_reconnect || export.saved.is_managed_socket() {
             return None;
         } else {
             let socket = export.socket_name().path().to_owned();

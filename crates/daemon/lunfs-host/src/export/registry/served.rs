@@ -15,6 +15,7 @@ use lunfs_rules::relocation::Stage;
 use tokio::task;
 use tokio::time::timeout;
 
+use super::managed::UNUSED_MAX;
 use super::{Export, ExportSelector, Exports};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
@@ -23,8 +24,6 @@ use crate::export::one_file::{FileState, HandleCommand, Ordered, Session, is_con
 use crate::export::sockets::remove;
 use crate::fuse_wire::channel::resend;
 
-/// How long a managed export lasts without a client.
-const UNUSED_MAX: Duration = Duration::from_secs(120);
 /// The pause before another attempt to resume or to serve.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 

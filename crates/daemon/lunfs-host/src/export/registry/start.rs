@@ -43,7 +43,7 @@ fn exports_max() -> usize {
 impl Exports {
     /// Exports a file and returns its entry in `list`.
     pub async fn start(&self, id: FileId, options: ExportOptions) -> Result<NewExport> {
-        match self.same_file_export(id, &options).await {
+        match self.same_export(id, &options).await {
             Some(export) => Ok(export),
             None => self.start_or_restore(id, options, Start::New).await,
         }
@@ -125,11 +125,15 @@ impl Exports {
             self.serve_file(export, file, state);
             return Ok(NewExport { not_yet: None, warning: Some(None), export: entry });
         }
+        if export.saved.is_managed_socket() {
+            self.spawn_expiry(&export);
+        }
         let not_yet = match file.is_read_only() || options.incoming {
             true => None,
             false => self.volume.disks.check(id, Operation::Use).await.err().map(|e| e.what),
         };
-        let warning = Some(match options.incoming {
+        // A manager exports a disk on two hosts for a migration, and refuses a second VM itself.
+        let warning = Some(match options.incoming || options.managed {
             true => None,
             false => self.warn_of_other_writers(&export, &file).await,
         });

@@ -15,6 +15,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::dirty_log::DirtyLog;
@@ -137,7 +138,11 @@ impl Device {
         self.message_pending &= received.is_none();
         match received {
             Some(Received::Disconnect) => return Ok(Round::Ended),
-            Some(Received::Message) => self.handle_message()?,
+            Some(Received::Message) => {
+                self.handle_message()?;
+                let counts = &self.pipeline.mailbox.counts;
+                counts.has_small_pages.store(self.memory.has_small_pages(), Ordering::Relaxed);
+            }
             Some(Received::Part) | None => {}
         }
         self.handle_results()?;
@@ -211,6 +216,10 @@ impl Device {
             let serial = [encode_serial(&self.serial).into()];
             return self.complete(queue, head, &request, Status::Ok, &serial);
         }
+        self.start_part(queue, head, request)
+    }
+
+    fn start_part(&mut self, queue: usize, head: u16, request: Request) -> io::Result<()> {
         let action = match request.validate(&self.disk) {
             Ok(action) => action,
             Err(status) => return self.complete(queue, head, &request, status, &[]),
@@ -222,7 +231,7 @@ impl Device {
 
     /// Completes a request, or parks it until there is space.
     fn finish(&mut self, finished: Finished<Started>) -> io::Result<()> {
-        let Finished { request: Started { queue, head, ref request, .. }, outcome, read_in_place } =
+        let Finished { request: Started { queue, head, request, .. }, outcome, read_in_place } =
             finished;
         self.queues[queue].in_flight -= 1;
         let is_no_space = matches!(outcome, Err(Failure::NoSpace));
@@ -231,11 +240,15 @@ impl Device {
             self.queues.iter_mut().for_each(Queue::retry_all);
         }
         match outcome {
+            Ok(read) if !request.is_at_last_part() => {
+                request.write_data(&read)?;
+                self.start_part(queue, head, request.next_part())
+            }
             Ok(read) => {
                 let written = read_in_place + request.write_response(Status::Ok, &read)?;
-                self.push_used(queue, head, request, written)
+                self.push_used(queue, head, &request, written)
             }
-            Err(Failure::Io) => self.complete(queue, head, request, Status::IoError, &[]),
+            Err(Failure::Io) => self.complete(queue, head, &request, Status::IoError, &[]),
             // virtio-blk has no ENOSPC, and an I/O error would make the guest abort its file
             // system.
             Err(Failure::NoSpace) => {

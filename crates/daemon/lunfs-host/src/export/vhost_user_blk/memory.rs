@@ -46,6 +46,7 @@ struct Mapping {
     memory: Mapped,
     /// A second, untrapped mapping for direct I/O.
     direct: Option<Mapped>,
+    is_on_hugetlbfs: bool,
     /// The guest physical address of its start, if it is guest memory.
     guest: u64,
 }
@@ -164,7 +165,9 @@ impl Span {
         let direct = is_direct.then(|| Mapped::new(file, offset, whole)).transpose()?;
         let page = backing.huge_page.unwrap_or_else(rustix::param::page_size);
         let trap = FaultTrap::new(memory.start.as_ptr() as usize, whole, page)?;
-        Ok(Span { mapping: Arc::new(Mapping { trap, memory, direct, guest }), from: 0, len })
+        let is_on_hugetlbfs = backing.huge_page.is_some();
+        let mapping = Arc::new(Mapping { trap, memory, direct, is_on_hugetlbfs, guest });
+        Ok(Span { mapping, from: 0, len })
     }
 
     pub fn len(&self) -> usize {
@@ -313,6 +316,11 @@ impl Memory {
     /// Whether all regions can be used for direct I/O.
     pub fn is_direct(&self) -> bool {
         self.regions.iter().all(|(_, span)| span.is_direct())
+    }
+
+    /// Whether a region gets huge pages only if the kernel gives them to shared memory.
+    pub fn has_small_pages(&self) -> bool {
+        self.spans().any(|span| !span.mapping.is_on_hugetlbfs)
     }
 
     /// Returns `false` if there is no such region.

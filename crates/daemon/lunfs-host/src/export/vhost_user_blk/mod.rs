@@ -34,7 +34,7 @@ mod tests;
 mod virtio_blk;
 mod virtqueue;
 
-pub use session::serve;
+pub use session::{Offer, serve};
 
 use lunfs_sys::{HostError, Result};
 

@@ -41,6 +41,14 @@ pub enum Answer {
     Size(u64),
 }
 
+/// What an export offers to each of its guests.
+#[derive(Clone, Copy)]
+pub struct Offer {
+    pub queues: u16,
+    /// See [`BlkDevice::limits_segments`].
+    pub limits_segments: bool,
+}
+
 /// What the core thread knows of a device.
 #[derive(Default)]
 pub struct Shared {
@@ -56,7 +64,7 @@ pub async fn serve(
     client: UnixStream,
     peer: Option<Client>,
     file: Rc<ExportedFile>,
-    queues: u16,
+    Offer { queues, limits_segments }: Offer,
     ended: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let size = file.size().await.map_err(io::Error::other)?;
@@ -64,8 +72,12 @@ pub async fn serve(
         (client.into_std()?, Mailbox::new(&file.cache, &file.counts, &file.boot_trace)?);
     let (shared, guest, done) = (Arc::<Shared>::default(), file.new_guest(peer), Notify::new());
     let (disk, serial) = (BlkDevice::new(size, file.is_read_only(), queues), file.serial.clone());
-    let disk =
-        BlkDevice { ignores_discards: file.is_anchored(), least_write: file.least_write(), ..disk };
+    let disk = BlkDevice {
+        ignores_discards: file.is_anchored(),
+        least_write: file.least_write(),
+        limits_segments,
+        ..disk
+    };
     let device = |pipeline| Device::new(client, pipeline, disk, serial, Arc::clone(&shared));
     let answer = async |event| follow_rings(&file, &guest, event).await.map(Answer::Gate);
     let serving = async {

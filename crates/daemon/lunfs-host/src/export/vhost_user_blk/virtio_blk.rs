@@ -20,7 +20,8 @@ pub const SECTOR: u64 = 512;
 const SEGMENTS_MAX: u32 = 126;
 /// Bytes per buffer.
 const SEGMENT_MAX: u32 = 256 << 10;
-/// Bytes per read or write. A driver that respects the limits above stays below it.
+/// A longer read or write is executed in parts of this size, one after the other. UEFI reads a
+/// whole file with one request, whatever the limits say.
 pub const BYTES_MAX: usize = 32 << 20;
 /// Sectors per discard or write-zeroes request.
 const SECTORS_MAX: u32 = u32::MAX / SECTOR as u32;
@@ -56,13 +57,24 @@ pub struct BlkDevice {
     pub ignores_discards: bool,
     /// In bytes. The guest gets it as its logical block size, if it exceeds a sector.
     pub least_write: u32,
+    /// It offers `SEGMENT_MAX`. QEMU 11.1 lacks that feature, so a guest that has taken it cannot
+    /// migrate there. Such a guest in turn needs it on every destination.
+    pub limits_segments: bool,
     /// The negotiated subset of `features`.
     pub negotiated: u64,
 }
 
 impl BlkDevice {
     pub fn new(size: u64, read_only: bool, rings: u16) -> BlkDevice {
-        BlkDevice { size, read_only, rings, ignores_discards: false, least_write: 1, negotiated: 0 }
+        BlkDevice {
+            size,
+            read_only,
+            rings,
+            ignores_discards: false,
+            least_write: 1,
+            limits_segments: true,
+            negotiated: 0,
+        }
     }
 
     /// `VIRTIO_BLK_F_CONFIG_WCE` is not offered: the client does not repeat the guest's choice when
@@ -70,7 +82,8 @@ impl BlkDevice {
     pub fn features(&self) -> u64 {
         use feature::*;
         let changes = if self.read_only { READ_ONLY } else { DISCARD | WRITE_ZEROES };
-        let limits = SEGMENT_MAX | SEGMENTS_MAX | BLOCK_SIZE | TOPOLOGY;
+        let segment = if self.limits_segments { SEGMENT_MAX } else { 0 };
+        let limits = segment | SEGMENTS_MAX | BLOCK_SIZE | TOPOLOGY;
         let rings = MQ | INDIRECT | EVENT_INDEX | PROTOCOL_FEATURES | VERSION_1;
         changes | limits | rings | FLUSH | LOG_ALL
     }
@@ -182,6 +195,8 @@ pub struct Request {
     sector: u64,
     readable: Spans,
     writable: Spans,
+    /// The bytes of its earlier parts.
+    done: usize,
 }
 
 impl Request {
@@ -193,7 +208,13 @@ impl Request {
         }
         let mut header = [0; HEADER];
         readable.read(0, &mut header)?;
-        Ok(Request { kind: le(&header[..4]) as u32, sector: le(&header[8..]), readable, writable })
+        Ok(Request {
+            kind: le(&header[..4]) as u32,
+            sector: le(&header[8..]),
+            readable,
+            writable,
+            done: 0,
+        })
     }
 
     /// Whether it asks for the disk's serial, which needs no I/O.
@@ -201,18 +222,34 @@ impl Request {
         self.kind == kind::GET_ID
     }
 
-    /// Checks the request against the device's size and limits.
+    /// Whether its current part is the last.
+    pub fn is_at_last_part(&self) -> bool {
+        let len = match self.kind {
+            kind::READ => self.writable.len() - 1,
+            kind::WRITE => self.readable.len() - HEADER,
+            _ => 0,
+        };
+        len - self.done <= BYTES_MAX
+    }
+
+    /// Continues with its next part.
+    pub fn next_part(self) -> Request {
+        assert!(!self.is_at_last_part(), "a part lies within its request");
+        Request { done: self.done + BYTES_MAX, ..self }
+    }
+
+    /// Checks the request against the device's size and limits. Returns its current part.
     pub fn validate(&self, device: &BlkDevice) -> Result<Action, Status> {
         let sector = self.sector;
         let (reads, writes) = (self.writable.len() - 1, self.readable.len() - HEADER);
         let action = match self.kind {
             kind::READ => {
-                let at = checked_offset(device, sector, reads as u64)?;
-                Action::Read { at, len: checked_len(reads)? }
+                let at = checked_offset(device, sector, reads as u64)? + self.done as u64;
+                Action::Read { at, len: self.len_of_part(reads)? }
             }
             kind::WRITE => {
-                let at = checked_offset(device, sector, writes as u64)?;
-                Action::Write { at, len: checked_len(writes)? }
+                let at = checked_offset(device, sector, writes as u64)? + self.done as u64;
+                Action::Write { at, len: self.len_of_part(writes)? }
             }
             kind::FLUSH => Action::Flush,
             kind @ (kind::DISCARD | kind::WRITE_ZEROES) => {
@@ -241,8 +278,15 @@ impl Request {
         if changes && device.read_only { Err(Status::IoError) } else { Ok(action) }
     }
 
-    /// The guest memory of a part of the request's data.
+    /// The used ring has 32 bits for the length of a response, with its status byte.
+    fn len_of_part(&self, whole: usize) -> Result<u32, Status> {
+        let len = (whole - self.done).min(BYTES_MAX);
+        if whole < u32::MAX as usize { Ok(len as u32) } else { Err(Status::IoError) }
+    }
+
+    /// The guest memory of a range of its current part.
     pub fn data(&self, is_write: bool, from: usize, len: usize) -> Vec<Span> {
+        let from = self.done + from;
         let (spans, from) =
             if is_write { (&self.readable, HEADER + from) } else { (&self.writable, from) };
         spans.parts(from, len).map(|(_, span)| span).collect()
@@ -256,7 +300,7 @@ impl Request {
 
     /// Copies a part of the data of a write.
     pub fn read_payload(&self, from: usize, to: &mut [u8]) -> Result<(), Lost> {
-        self.readable.read(HEADER + from, to)
+        self.readable.read(HEADER + self.done + from, to)
     }
 
     /// Copies all of it into buffers of the given lengths.
@@ -271,16 +315,23 @@ impl Request {
         lens.map(piece).collect()
     }
 
-    /// Stores the data read and the status byte. Returns the number of bytes stored.
-    pub fn write_response(&self, status: Status, read: &[Buffer]) -> Result<u32, Lost> {
-        let (mut from, end) = (0, self.writable.len() - 1);
+    /// Stores the data that its current part has read. Returns the bytes stored since its start.
+    pub fn write_data(&self, read: &[Buffer]) -> Result<usize, Lost> {
+        let mut from = if self.kind == kind::READ { self.done } else { 0 };
+        let end = self.writable.len() - 1;
         for piece in read {
             let some = &piece[..piece.len().min(end - from)];
             self.writable.write(from, some)?;
             from += some.len();
         }
-        self.writable.write(end, &[status as u8])?;
-        Ok(u32::try_from(from + 1).unwrap_or(u32::MAX))
+        Ok(from)
+    }
+
+    /// The same for its last part, with the status byte.
+    pub fn write_response(&self, status: Status, read: &[Buffer]) -> Result<u32, Lost> {
+        let stored = self.write_data(read)?;
+        self.writable.write(self.writable.len() - 1, &[status as u8])?;
+        Ok(u32::try_from(stored + 1).unwrap_or(u32::MAX))
     }
 }
 
@@ -290,10 +341,6 @@ fn checked_offset(device: &BlkDevice, sector: u64, len: u64) -> Result<u64, Stat
     let end = sector.checked_add(sectors).filter(|end| *end <= device.sectors());
     let is_whole = len.is_multiple_of(SECTOR) && len > 0;
     end.filter(|_| is_whole).map(|_| sector * SECTOR).ok_or(Status::IoError)
-}
-
-fn checked_len(len: usize) -> Result<u32, Status> {
-    u32::try_from(len).ok().filter(|_| len <= BYTES_MAX).ok_or(Status::IoError)
 }
 
 fn le(bytes: &[u8]) -> u64 {

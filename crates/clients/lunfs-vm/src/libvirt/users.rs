@@ -1,0 +1,63 @@
+//! The users as which libvirt runs the programs of a domain. `None` stands for root.
+
+use anyhow::Result;
+use lunfs_client::local_files::read_note;
+
+use super::xml::{Xml, child};
+use crate::command;
+
+const SETTINGS: &str = "/etc/libvirt/qemu.conf";
+/// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
+const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
+/// Those of QEMU: of Debian, and of Red Hat and SUSE.
+const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
+
+fn id_of(user: &str) -> Option<u32> {
+    match user.strip_prefix('+') {
+        Some(id) => id.parse().ok(),
+        None => command::run(&["id", "-u", user]).ok()?.trim().parse().ok(),
+    }
+}
+
+/// The last value of a key in libvirt's settings.
+fn setting<'s>(settings: &'s str, key: &str) -> Option<&'s str> {
+    let pairs = settings.lines().filter_map(|line| line.split_once('='));
+    let values = pairs.filter(|(name, _)| name.trim() == key).map(|(_, value)| value);
+    values.filter_map(|value| value.split(['"', '\'']).nth(1)).next_back()
+}
+
+fn configured(key: &str, defaults: [&str; 2]) -> Result<Option<u32>> {
+    let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
+    Ok(setting(&settings, key).map_or_else(|| defaults.into_iter().find_map(id_of), id_of))
+}
+
+/// The user of swtpm.
+pub(super) fn of_tpm() -> Result<Option<u32>> {
+    configured("swtpm_user", TPM_USERS)
+}
+
+/// The user of a domain's QEMU. That of a single device is the machine's default.
+pub(super) fn of_qemu(xml: &Xml<'_>) -> Result<Option<u32>> {
+    let mut labels = xml.domain().children().filter(|part| {
+        part.has_tag_name("seclabel")
+            && (part.attribute("type"), part.attribute("model")) == (Some("static"), Some("dac"))
+    });
+    match labels.find_map(|label| child(label, "label")?.text()?.split(':').next()) {
+        Some(user) => Ok(id_of(user.trim())),
+        None => configured("user", QEMU_USERS),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_setting_counts_unless_the_domain_names_its_user() {
+        let settings = "user = \"a\"\n user='b' # \"c\"\n#user = \"d\"\nswtpm_user = \"e\"";
+        assert_eq!(setting(settings, "user"), Some("b"));
+        let label = "<seclabel type='static' model='dac'><label>+7:+8</label></seclabel>";
+        let xml = format!("<domain>{label}</domain>");
+        assert_eq!(of_qemu(&Xml::parse(&xml).unwrap()).unwrap(), Some(7));
+    }
+}

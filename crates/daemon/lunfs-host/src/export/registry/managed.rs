@@ -1,0 +1,101 @@
+//! The exports that a VM manager starts for its VMs. Nobody else would start them again, or end
+//! them after a failed start of the VM.
+//!
+//! Invariants:
+//! - Such an export ends once it has been unused for a while, but not while a VM waits for it.
+//! - Each mount continues the sockets for which a VM waits, as it continues file exports.
+
+use std::rc::{Rc, Weak};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lunfs_api::reply::{self, ExportState, NewExport};
+use lunfs_core::FileId;
+use tokio::task;
+use tokio::time::timeout;
+
+use super::{Export, ExportOptions, ExportSelector, Exports, Protocol, SavedExport, SavedList};
+
+/// How long a managed export lasts without a client.
+pub(super) const UNUSED_MAX: Duration = Duration::from_secs(120);
+
+impl SavedExport {
+    /// Whether it is a manager's socket, whose client reconnects.
+    pub(super) fn is_managed_socket(&self) -> bool {
+        self.managed && self.protocol == Protocol::VhostUserBlk
+    }
+}
+
+impl Export {
+    pub(super) fn needs_huge_pages(&self) -> bool {
+        self.saved.is_managed_socket()
+            && self.clients.get() > 0
+            && self.counts.has_small_pages.load(Ordering::Relaxed)
+    }
+}
+
+impl Exports {
+    /// The export that a repeated command asks for. Its time without a client starts again.
+    pub(super) async fn same_export(
+        &self,
+        id: FileId,
+        options: &ExportOptions,
+    ) -> Option<NewExport> {
+        let export = self.at(&options.socket).filter(|it| it.id == id && it.saved.is(options))?;
+        match export.saved.is_managed_socket() && options.managed {
+            true => export.client_left.notify_waiters(),
+            false => export.file_state()?.changed.send_replace(()),
+        }
+        let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
+        let is_usable = !export.has_lost_socket().await;
+        is_usable.then_some(NewExport { not_yet: None, warning: Some(None), export: entry })
+    }
+
+    /// Starts the managed sockets for which VMs wait, and keeps their list from now on.
+    pub async fn continue_managed_sockets(&self, list: &SavedList) {
+        let list = list.of_managed_sockets();
+        let is_awaited = |export: &SavedExport| {
+            self.held.waiting_for(export.file()).is_some() && self.find(&export.socket).is_empty()
+        };
+        self.restore_if(&list, is_awaited).await;
+        // A fenced host could not restore them. The list stays as it is for the next daemon.
+        if self.volume.stopped().is_none() {
+            self.managed_in.get_or_init(|| list);
+            self.save();
+        }
+    }
+
+    /// Keeps that list current, given all exports. The end of the mount does not change it.
+    pub(super) fn save_managed_sockets(&self, all: impl Fn() -> Vec<SavedExport>) {
+        let Some(list) = self.managed_in.get().filter(|_| !self.is_closed.get()) else { return };
+        let mut sockets = all();
+        sockets.retain(SavedExport::is_managed_socket);
+        if sockets.is_empty() {
+            list.remove();
+        } else if let Err(error) = list.write(&sockets) {
+            tracing::warn!(event = "export", %error, "VMs will not get their disks after a crash");
+        }
+    }
+
+    /// Neither async nor generic, or the program would compile it with less optimisation.
+    pub(super) fn spawn_expiry(&self, export: &Rc<Export>) {
+        task::spawn_local(end_when_unused(self.weak.clone(), Rc::clone(export)));
+    }
+}
+
+async fn end_when_unused(exports: Weak<Exports>, export: Rc<Export>) {
+    let mut ending = export.ending.subscribe();
+    loop {
+        let was_used = tokio::select! {
+            biased;
+            _ = ending.wait_for(|it| *it) => return,
+            left = timeout(UNUSED_MAX, export.client_left.notified()) => left.is_ok(),
+        };
+        let Some(exports) = exports.upgrade() else { return };
+        // A QEMU that is stopped reconnects only when it continues.
+        if !was_used && export.clients.get() == 0 && exports.held.waiting_for(export.id).is_none() {
+            // A client that has just come refuses this.
+            drop(exports.end(&ExportSelector::Number(export.number), false).await);
+        }
+    }
+}
