@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, kill_daemon, listed};
+use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, kill_daemon, listed, memory};
 use lunfs_harness::{Fixture, Host, stderr_of, wait_until};
 use lunfs_needs::test_needs;
 
@@ -100,6 +100,40 @@ fn a_second_start_is_refused_on_any_host_and_a_migration_is_not() {
     assert!(socket.exists());
 }
 
+/// Such a VM holds nothing of its disk yet. A second one started, and a mount forgot its socket.
+#[test_needs(fuse)]
+fn a_vm_that_has_sent_no_request_keeps_others_out_and_gets_its_socket_back() {
+    let fixture = Fixture::new("socket-paused");
+    let mut a = fixture.mount("a");
+    let _b = fixture.mount("b");
+    let socket = define(&fixture, "a/d");
+    ok(&fixture, &format!("lunfs disk create a/d --size 1M; {SWITCH}; {}", hook("prepare")));
+    let _guest = Guest::incoming(&socket, memory());
+    kill_daemon(&fixture, &mut a);
+    let _a = fixture.mount("a");
+    let _guest = Guest::incoming(&socket, memory());
+    let other = define(&fixture, "b/d");
+    ok(&fixture, SWITCH);
+    refused(&fixture, &hook("prepare"), "also exported for writing");
+    assert!(!other.exists());
+}
+
+/// Its export would have kept it from starting on another host.
+#[test_needs(fuse)]
+fn the_socket_of_a_vm_that_has_ended_does_not_return() {
+    let fixture = Fixture::new("socket-ended");
+    let _a = fixture.mount("a");
+    let socket = define(&fixture, "a/d");
+    ok(&fixture, &format!("lunfs disk create a/d --size 1M; {SWITCH}; {}", hook("prepare")));
+    let client = "$s = IO::Socket::UNIX->new($ARGV[0]); print $s pack('L3', 1, 1, 0); getc $s";
+    fs::write(fixture.0.join("client.pl"), client).unwrap();
+    ok(&fixture, &format!("perl -MIO::Socket::UNIX client.pl {}", socket.display()));
+    wait_until("the guest's end", || listed(&fixture).contains(r#""clients":0"#));
+    ok(&fixture, "lunfs restart a");
+    assert!(!socket.exists());
+    ok(&fixture, "lunfs unmount a");
+}
+
 #[test_needs(fuse)]
 fn the_socket_returns_after_a_restart_a_crash_and_a_forced_unmount() {
     let fixture = Fixture::new("socket-returns");
@@ -109,7 +143,7 @@ fn the_socket_returns_after_a_restart_a_crash_and_a_forced_unmount() {
     assert_resumes(&mut guest, &socket);
     ok(&fixture, "lunfs unmount --force a");
     a.wait_for_exit();
-    let mut a = fixture.mount("a");
+    let _a = fixture.mount("a");
     assert_resumes(&mut guest, &socket);
     ok(&fixture, "lunfs restart a");
     assert_resumes(&mut guest, &socket);
@@ -117,9 +151,6 @@ fn the_socket_returns_after_a_restart_a_crash_and_a_forced_unmount() {
     drop(guest);
     wait_until("the guest's end", || listed(&fixture).contains(r#""clients":0"#));
     ok(&fixture, "lunfs unmount a");
-    a.wait_for_exit();
-    let _a = fixture.mount("a");
-    assert!(!socket.exists(), "no VM waits for it");
 }
 
 /// The domain names the disk by its old path, so the move must leave a link there.

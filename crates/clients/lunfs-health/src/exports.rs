@@ -28,6 +28,15 @@ fn of_pages(facts: &Facts) -> Option<Problem> {
     })
 }
 
+/// The problem of domains that wait at sockets.
+pub fn of_unserved_sockets(sockets: &[String]) -> Option<Problem> {
+    let advice = "mount its volume, or finish the move of its disk. Otherwise restart the VM, or \
+                  run `lunfs export vhost-user-blk DISK --socket SOCKET --owner QEMU_USER \
+                  --managed --format raw`";
+    let what = format!("a VM waits, since nothing is exported at {}", sockets.join(", "));
+    (!sockets.is_empty()).then(|| Level::Critical.problem("socket_unserved", what, advice))
+}
+
 fn of_unserved(paths: &[String]) -> Option<Problem> {
     (!paths.is_empty()).then(|| Problem {
         level: Level::Critical,

@@ -32,6 +32,8 @@ pub struct Local {
     pub mounted: Vec<String>,
     /// The bytes that are available in `/run/lunfs`, if that exists.
     pub run_free: Option<u64>,
+    /// The encoded sockets of its running domains at which nothing is exported.
+    pub unserved: Vec<String>,
     /// Why some of this is missing.
     pub unreadable: Vec<String>,
 }

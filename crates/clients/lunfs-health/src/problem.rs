@@ -102,7 +102,7 @@ record! {
         /// `export_moved`, `export_replaced`, `export_deleted`, `export_locked`, `export_missing`,
         /// `export_differs`, `export_socket_lost`, `export_write_protected`,
         /// `export_unchecked`, `guest_waits`, `guest_refused`, `export_no_keeper`,
-        /// `export_client_gone`, `small_pages`,
+        /// `export_client_gone`, `small_pages`, `socket_unserved`,
         /// `export_unserved`; disks: `chain_long`, `disk_short`, `source_unreachable`,
         /// `fill_stalled`, `fill_paused`; jobs: `job_failed`; damage: `scrub_data`,
         /// `scrub_metadata`, `scrub_failed`, `scrub_overdue`, `repaired`, `damaged`; backups:

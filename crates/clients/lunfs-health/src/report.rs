@@ -115,7 +115,7 @@ fn of_machine(local: &Local) -> impl Iterator<Item = Problem> {
             "free space there, or enlarge it with `mount -o remount,size=`",
         )
     });
-    unreadable.chain(full)
+    unreadable.chain(full).chain(exports::of_unserved_sockets(&local.unserved))
 }
 
 /// Each daemon reports the hooks of the whole machine.

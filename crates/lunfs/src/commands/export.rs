@@ -104,7 +104,7 @@ enum Single {
         #[arg(long)]
         queues: Option<u16>,
         /// For VM managers, whose QEMU reconnects: end after two minutes without a client, return
-        /// with every mount for which the VM waits, and let it migrate to QEMU 11.1
+        /// with every mount while the VM runs, and let it migrate to QEMU 11.1
         #[arg(long, conflicts_with_all = ["read_only", "shared"])]
         managed: bool,
     },

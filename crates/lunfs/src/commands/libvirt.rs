@@ -13,7 +13,8 @@ use clap::{Args, ValueEnum};
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
 use lunfs_vm::Preferred;
-use lunfs_vm::libvirt::{exports, incoming, revert};
+use lunfs_vm::attach::socket::Start;
+use lunfs_vm::libvirt::{exports, incoming, revert, users};
 
 use super::guard::launch;
 
@@ -38,9 +39,16 @@ pub struct Xml {
     /// Also start the exports, for `virsh attach-device` and `virsh blockcopy --xml`
     #[arg(long)]
     start: bool,
+    /// With --start: the user of the domain's QEMU, if that is not the one in libvirt's settings
+    #[arg(long, value_name = "USER", requires = "start", value_parser = user)]
+    owner: Option<u32>,
     /// Switch back to the files on the mount
     #[arg(long, conflicts_with = "start")]
     undo: bool,
+}
+
+fn user(name: &str) -> Result<u32, &'static str> {
+    name.parse().ok().or_else(|| users::id_of(name)).ok_or("there is no such user")
 }
 
 /// How a domain reaches a disk.
@@ -84,7 +92,7 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 fn prepare(call: &Call<'_>) -> Result<()> {
     // The lock comes first, so that a refused domain touches no disk.
     domains::hook(call, launch)?;
-    exports::start(call.xml, call.is_incoming)?;
+    exports::start(call.xml, Start { user: None, is_incoming: call.is_incoming })?;
     revert::before_start(call.name, call.xml)
 }
 
@@ -94,7 +102,7 @@ fn prepare_incoming(call: &Call<'_>) -> Result<()> {
     if is_migration {
         lunfs_vm::libvirt::wait_until_released(call.xml)?;
     }
-    exports::start(call.xml, is_migration)?;
+    exports::start(call.xml, Start { user: None, is_incoming: is_migration })?;
     domains::hook(call, launch)?;
     // Last, since `prepare` must follow it soon.
     if is_migration { incoming::note(call.name) } else { Ok(()) }
@@ -120,7 +128,7 @@ pub fn xml(options: &Xml) -> Result<ExitCode> {
         new = exports::with_attachment(&new, attachment.into())?;
     }
     if options.start {
-        exports::start(&new, false)?;
+        exports::start(&new, Start { user: options.owner, is_incoming: false })?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
     }

@@ -16,7 +16,7 @@ use lunfs_rules::ha::cause::{Cause, Kind, Trouble};
 use lunfs_rules::ha::ward::Verdict;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, boottime, locked};
-use lunfs_vm::libvirt::Xml;
+use lunfs_vm::libvirt::{Xml, exports};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 use rustix::io::Errno;
 
@@ -42,8 +42,8 @@ struct Subject {
 struct Pass<'p> {
     volumes: Volumes,
     mounts: Vec<Mount>,
-    /// The exports by mount point, with the time of each list. `None`: its daemon has not answered.
-    exports: &'p mut BTreeMap<PathBuf, (Option<Vec<Export>>, Instant)>,
+    /// The exports by mount point, with the time of each list.
+    exports: &'p mut BTreeMap<PathBuf, (Vec<Export>, Instant)>,
 }
 
 /// Never returns.
@@ -174,27 +174,19 @@ impl Pass<'_> {
         qemu: &Process,
         xml: &Xml<'_>,
     ) -> Option<Cause> {
-        let mut unserved = BTreeSet::from_iter(xml.sockets());
-        let mut open = unserved.clone();
-        open.extend(qemu.open_files().map(|(_, path)| encode(path)));
-        let mut is_complete = true;
-        for point in &subject.volumes {
+        // No reason for a restart, since the last step of a move ends the export too.
+        if let Some(socket) = exports::unserved(xml).first() {
+            let text = format!("nothing is exported at {}", encode(socket));
+            return Some(Cause::new(Kind::DiskWaits, text));
+        }
+        let files = qemu.open_files().map(|(_, path)| encode(path));
+        let open: BTreeSet<String> = files.chain(xml.sockets().map(encode)).collect();
+        subject.volumes.iter().find_map(|point| {
             let list =
                 || control::poll(&mounted_at(point).ok()?, request::Exports, INTERVAL * 3).ok();
             let entry = self.exports.entry(point.clone());
-            let (all, _) = entry.or_insert_with(|| (list(), boottime()));
-            is_complete &= all.is_some();
-            for export in all.iter().flatten().filter(|export| open.contains(&export.socket)) {
-                unserved.remove(&export.socket);
-                if let Some(cause) = of_export(export) {
-                    return Some(cause);
-                }
-            }
-        }
-        // QEMU tries to reconnect for good, and its guest sees no error. A list may be older than
-        // the export, and a move ends the export for a moment.
-        let is_lost = |socket: &&String| is_complete && !Path::new(&decode(socket)).exists();
-        let socket = unserved.iter().find(is_lost)?;
-        Some(Cause::new(Kind::NoVolume, format!("nothing is exported at {socket}")))
+            let (all, _) = entry.or_insert_with(|| (list().unwrap_or_default(), boottime()));
+            all.iter().filter(|export| open.contains(&export.socket)).find_map(of_export)
+        })
     }
 }

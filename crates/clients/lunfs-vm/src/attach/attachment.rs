@@ -244,8 +244,13 @@ pub(super) fn lunfs() -> Command {
 
 /// Runs a command without its output. Its message becomes the error.
 pub(super) fn run(command: &mut Command) -> Result<()> {
+    output_of(command).map(drop)
+}
+
+/// The same, with its output.
+pub(super) fn output_of(command: &mut Command) -> Result<Vec<u8>> {
     let output = command.output().context("cannot run lunfs")?;
     let message = String::from_utf8_lossy(&output.stderr);
     require!(output.status.success(), Failed, "{}", message.trim().trim_start_matches("lunfs: "));
-    Ok(())
+    Ok(output.stdout)
 }

@@ -3,25 +3,27 @@
 //! Its path names the disk, like that of a file export. QEMU takes no image locks there, so the
 //! start of the export refuses a second VM. The daemon would only let its requests wait.
 
+use std::io::ErrorKind;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Component, Path};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lunfs_api::reply::NewExport;
 use lunfs_api::request;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{finish, resolve};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::SOCKET_EXPORTS;
 use lunfs_sys::text::encode;
 
-use super::attachment::{MOVES_MAX, lock, lunfs, run};
+use super::attachment::{MOVES_MAX, lock, lunfs, output_of, run};
 
 /// The longest path of a Unix socket.
 const PATH_MAX: usize = 107;
-/// QEMU asks for a queue for each processor of the guest.
-pub(crate) const QUEUES: u64 = 256;
 /// How long the last VM of a disk may take to leave it, with the flush of its writes.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 
@@ -40,7 +42,7 @@ pub(crate) fn path_of(disk: &str) -> Result<String> {
 }
 
 /// The start of a VM.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Start {
     /// The user of its QEMU, unless that is root.
     pub user: Option<u32>,
@@ -66,13 +68,31 @@ pub fn start(disk: &str, start: Start) -> Result<()> {
 fn export(real: &Path, socket: &str, start: Start) -> Result<()> {
     resolve::trusted_file(real)?;
     let disk = Disk::find(real)?;
+    require!(
+        disk.xattr(SHARED_XATTR)?.is_none(),
+        Unsupported,
+        "it has become a shared disk: give it a file export with `lunfs libvirt-xml --attachment file`"
+    );
     let is_free = || ensure_free(&disk, socket, start);
     poll(LEAVE_MAX, || is_free().ok()).map_or_else(is_free, Ok)?;
     let _lock = lock(Path::new(socket))?;
     let mut export = lunfs();
     export.args(["export", "vhost-user-blk", "--managed", "--format=raw", "--socket", socket]);
-    export.arg(format!("--queues={QUEUES}")).args(start.user.map(|user| format!("--owner={user}")));
-    run(export.arg(lunfs_pool::tree::with_suffix(real, "@")))
+    export.arg("--json").args(start.user.map(|user| format!("--owner={user}")));
+    let reply = output_of(export.arg(lunfs_pool::tree::with_suffix(real, "@")))?;
+    // A guest holds its disk only once it has sent a request, so the other export is all that shows
+    // a VM that is paused or just booting. Of two that start at once, at least one sees the other.
+    let NewExport { warning, .. } = serde_json::from_slice(&reply)?;
+    let Some(other) = warning.flatten().filter(|_| !start.is_incoming) else { return Ok(()) };
+    run(lunfs().args(["unexport", socket]))?;
+    refuse!(Busy, "{other}: stop its VM there, or else `lunfs unexport` it there")
+}
+
+/// Whether nothing listens at a socket. Only root can tell. A socket of the wrong type finds a
+/// listener without connecting to it.
+pub(crate) fn is_unserved(socket: &str) -> bool {
+    let probe = UnixDatagram::unbound().and_then(|probe| probe.connect(socket));
+    probe.is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
 /// Fails if another VM uses the disk.

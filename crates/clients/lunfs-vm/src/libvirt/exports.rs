@@ -14,8 +14,10 @@ use lunfs_client::failure::{failure_of, is_no_disk, refuse, require};
 use lunfs_client::local_files::read_note;
 use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{finish, resolve};
+use lunfs_sys::SOCKET_EXPORTS;
 use lunfs_terminal::out::errln;
 
+use super::domain::{Domain, running};
 use super::pools::{self, PoolKind};
 use super::switch::{self, Below, Source};
 use super::xml::Xml;
@@ -37,14 +39,23 @@ pub fn with_exports(xml: &str) -> Result<String> {
 pub fn with_attachment(xml: &str, attachment: Preferred) -> Result<String> {
     match attachment {
         Preferred::File => vhost::without_sockets(xml, &Volumes { warns: true }),
-        Preferred::VhostUserBlk => vhost::with_sockets(xml, &Volumes { warns: true }),
+        Preferred::VhostUserBlk => {
+            if has_selinux()? {
+                errln!("warning: the VM hangs unless SELinux lets QEMU use {SOCKET_EXPORTS}");
+            }
+            vhost::with_sockets(xml, &Volumes { warns: true })
+        }
     }
+}
+
+fn has_selinux() -> Result<bool> {
+    Ok(read_note(ENFORCING.as_ref())?.is_some_and(|setting| setting.trim() == "1"))
 }
 
 /// Both, but silent about the files that are yet to be created.
 pub(super) fn for_new_domain(xml: &str, attachment: Option<Preferred>) -> Result<String> {
     let xml = switch::with_exports(xml, &Volumes { warns: false })?;
-    if attachment.is_none() && read_note(ENFORCING.as_ref())?.is_some_and(|on| on.trim() == "1") {
+    if attachment.is_none() && has_selinux()? {
         errln!("its disks get file exports: SELinux would keep QEMU from the sockets of lunfs");
         return Ok(xml);
     }
@@ -136,13 +147,14 @@ impl vhost::Disks for Volumes {
     }
 }
 
-/// Starts the exports that a domain or a disk names. With `is_incoming`, it migrates to this
-/// machine.
-pub fn start(xml: &str, is_incoming: bool) -> Result<()> {
+/// Starts the exports that a domain or a disk names. Its sockets belong to the user of
+/// `start`, or else to that of its QEMU.
+pub fn start(xml: &str, start: Start) -> Result<()> {
     let parsed = Xml::parse(xml)?;
     for layer in parsed.layers() {
         let Some(disk) = layer.vhost_disk() else { continue };
-        let start = Start { user: users::of_qemu(&parsed)?, is_incoming };
+        let user = start.user.map_or_else(|| users::of_qemu(&parsed), |user| Ok(Some(user)))?;
+        let start = Start { user, ..start };
         let started = vhost::ensure_reconnects(&layer).and_then(|()| socket::start(disk, start));
         started.with_context(|| format!("cannot export {disk} by vhost-user-blk"))?;
     }
@@ -158,6 +170,25 @@ pub fn start(xml: &str, is_incoming: bool) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// The sockets of a running domain at which nothing is exported. Its guest sees no error, and waits.
+pub fn unserved(xml: &Xml<'_>) -> Vec<String> {
+    xml.sockets().filter(|path| socket::is_unserved(path)).collect()
+}
+
+/// The same for all running domains. Only root can read them, and gets any.
+pub fn all_unserved() -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    if !rustix::process::geteuid().is_root() || !Path::new(SOCKET_EXPORTS).try_exists()? {
+        return Ok(all);
+    }
+    for name in running() {
+        let domain = Domain { name, ..Domain::default() };
+        let Some(status) = domain.status()? else { continue };
+        all.extend(unserved(&Xml::parse(&status)?).into_iter().filter(|_| domain.is_running()));
+    }
+    Ok(all)
 }
 
 /// libvirt prefers the XML to the header, so an image that was replaced or rebased since

@@ -5,7 +5,7 @@
 //! | `xml` | reads the XML. No I/O |
 //! | `switch`, `vhost`, [`copy`] | switch it to file exports; to sockets; to restored files |
 //! | `domain`, [`pools`] | the files and the commands of a domain; of a storage pool |
-//! | `files`, `users` | the files of a domain; the users of its programs |
+//! | `files`, [`users`] | the files of a domain; the users of its programs |
 //! | [`incoming`] | tells the destination of a migration from a start |
 //! | [`exports`], [`revert`] | what the hook does for them; also for a revert to a snapshot |
 //! | [`state`] | creates UEFI variables and the state of a TPM on a volume |
@@ -26,7 +26,7 @@ pub mod pools;
 pub mod revert;
 pub mod state;
 mod switch;
-mod users;
+pub mod users;
 mod vhost;
 mod xml;
 

@@ -12,7 +12,8 @@ const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
 /// Those of QEMU: of Debian, and of Red Hat and SUSE.
 const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
 
-fn id_of(user: &str) -> Option<u32> {
+/// The ID of a user, as libvirt names one.
+pub fn id_of(user: &str) -> Option<u32> {
     match user.strip_prefix('+') {
         Some(id) => id.parse().ok(),
         None => command::run(&["id", "-u", user]).ok()?.trim().parse().ok(),

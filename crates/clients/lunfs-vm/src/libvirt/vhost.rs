@@ -10,7 +10,7 @@ use lunfs_sys::FILE_EXPORTS;
 use roxmltree::{Attribute, Node};
 
 use super::xml::{Edit, Layer, Xml, child, escape, exported_file};
-use crate::attach::socket::{self, QUEUES};
+use crate::attach::socket;
 
 /// The children of a disk that hold for both attachments, or that the switch rewrites.
 const COMMON: [&str; 8] =
@@ -21,6 +21,8 @@ const COMMON_OPTIONS: [&str; 5] = ["name", "type", "queues", "queue_size", "even
 const FILE_OPTIONS: &str = " cache='none' discard='unmap'";
 /// The slots for further memory that fit beside the first regions of a guest.
 const SLOTS_MAX: u64 = 24;
+/// A socket has this many queues, and QEMU asks for one for each processor.
+const QUEUES: u64 = 256;
 /// The devices that need shared memory have one of these values.
 const SHARING: [&str; 3] = ["vhostuser", "virtiofs", "vdpa"];
 

@@ -6,7 +6,6 @@ mod disks;
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use lunfs_sys::text::encode;
 use lunfs_sys::{FILE_EXPORTS, SOCKET_EXPORTS};
 use roxmltree::{Document, Node};
 
@@ -140,10 +139,10 @@ impl<'x> Xml<'x> {
             .filter_map(Layer::of)
     }
 
-    /// The encoded sockets at which the hook exports its disks.
+    /// The sockets at which the hook exports its disks.
     pub fn sockets(&self) -> impl Iterator<Item = String> {
         let disks = self.layers().filter_map(|layer| layer.vhost_disk());
-        disks.map(|disk| encode(format!("{SOCKET_EXPORTS}{disk}")))
+        disks.map(|disk| format!("{SOCKET_EXPORTS}{disk}"))
     }
 
     /// The SCSI devices of the machine that it uses directly.

@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState};
+use lunfs_core::export::machine::Client;
 use lunfs_core::export::redo_log::{RedoLog, WaitingVm, sweep};
 use lunfs_core::export::unlist_all;
 use lunfs_core::{FileId, Volume};
@@ -153,6 +154,8 @@ struct Export {
     through: Option<Mount>,
     clients: Cell<usize>,
     pids: RefCell<Vec<i32>>,
+    /// The last process that a managed socket has served.
+    guest: Cell<Option<Client>>,
     /// Also notified when a manager asks for the export again.
     client_left: Notify,
     ending: watch::Sender<bool>,

@@ -21,6 +21,7 @@ use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, file_exports, now_ms};
+use lunfs_vm::libvirt::exports::all_unserved;
 use lunfs_vm::still;
 
 use crate::commands::daemon;
@@ -96,13 +97,26 @@ fn local(mounts: &[Mount]) -> Local {
     let mut findings = checked(&mut unreadable, "the repositories", watchlist::findings());
     findings.extend(checked(&mut unreadable, "the held guests", still::stuck_guests()));
     checked(&mut unreadable, "the pools", lunfs_pool::check_memory());
+    let unserved = checked(&mut unreadable, "the domains", unserved_sockets());
     Local {
+        unserved,
         expected,
         findings,
         mounted: mounts.iter().map(|mount| encode(&mount.point)).collect(),
         run_free: rustix::fs::statvfs("/run/lunfs").ok().map(|run| run.f_bavail * run.f_frsize),
         unreadable,
     }
+}
+
+fn unserved_sockets() -> Result<Vec<String>> {
+    let mut sockets = all_unserved()?;
+    if !sockets.is_empty() {
+        // A move or a restart ends an export for a moment.
+        std::thread::sleep(SETTLE_TIME);
+        let later = all_unserved()?;
+        sockets.retain(|socket| later.contains(socket));
+    }
+    Ok(sockets.into_iter().map(encode).collect())
 }
 
 fn observe(mount: &Mount, deadline: Instant) -> Observation {

@@ -390,6 +390,12 @@ fn faults_of_the_machine() -> Vec<Fault<Machine>> {
             "chmod",
         ),
         (with(Local { run_free: Some(0), ..Local::default() }), Warning, "run_full", "/run/lunfs"),
+        (
+            with(Local { unserved: vec!["/s".into()], ..Local::default() }),
+            Critical,
+            "socket_unserved",
+            "/s",
+        ),
         (beside(Observation::Dead(None, None)), Critical, "member_missing", "/b is down"),
         (beside(Observation::Hung), Critical, "member_missing", "status /b"),
     ];

@@ -24,11 +24,10 @@ const SWITCH: &str = "lunfs libvirt-xml --attachment vhost-user-blk";
 const USER: &str =
     "<seclabel type='static' model='dac' relabel='no'><label>+64055:+64055</label></seclabel>";
 
-/// A device's XML does not tell the user of its domain, so this makes that user the default.
 const PLUG: &str = r#"lunfs disk create /run/ds1/more --size 8M
-echo 'user = "libvirt-qemu"' >>/etc/libvirt/qemu.conf
 echo "<disk type='file'><source file='/run/ds1/more'/><target dev='vdb'/></disk>" |
-    lunfs libvirt-xml --attachment vhost --start | virsh attach-device db /dev/stdin --persistent"#;
+    lunfs libvirt-xml --attachment vhost --start --owner libvirt-qemu |
+    virsh attach-device db /dev/stdin --persistent"#;
 
 /// This libvirt gives no file to the user of a domain, so that runs as root from then on.
 const SWITCH_BACK: &str = "virsh dumpxml --inactive db | sed '/<seclabel/,/<.seclabel>/d' |
@@ -80,7 +79,9 @@ fn change_under_guest(world: &World, machine: &Machine) -> Result<()> {
     machine.run("lunfs restart /run/ds1")?;
     goes_on(world, "a resize, a hot-plug and a restart")?;
     ensure!(machine.signal("volume.img", Signal::KILL) > 0, "no daemon was killed");
+    wait_for_script(machine, "lunfs status --json | grep socket_unserved")?;
     machine.mount()?;
+    machine.run("! lunfs status --json | grep socket_unserved")?;
     goes_on(world, "a crash").map(drop)
 }
 

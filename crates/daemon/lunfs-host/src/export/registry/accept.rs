@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use lunfs_core::Kind;
@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tokio::task;
 
 use super::clients::Connected;
-use super::{Endpoint, Export, Protocol};
+use super::{Endpoint, Export, Exports, Protocol};
 use crate::export::file::ExportedFile;
 use crate::export::locks::while_locked;
 use crate::export::machine::client_of;
@@ -23,7 +23,7 @@ use crate::export::{nbd, vhost_user_blk};
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// Accepts clients until the export ends.
-pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
+pub(super) async fn accept(exports: Weak<Exports>, export: Rc<Export>, file: Rc<ExportedFile>) {
     let mut ending = export.ending.subscribe();
     let Endpoint::Socket(socket) = &export.endpoint else { return };
     let mut socket = socket.subscribe();
@@ -37,7 +37,7 @@ pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
         };
         match accepted {
             Ok((stream, _)) if export.wait_for_room().await => {
-                serve(Rc::clone(&export), Rc::clone(&file), stream);
+                serve(exports.clone(), Rc::clone(&export), Rc::clone(&file), stream);
             }
             Ok(_) => tracing::warn!(
                 event = "export",
@@ -55,7 +55,12 @@ pub(super) async fn accept(export: Rc<Export>, file: Rc<ExportedFile>) {
 }
 
 /// Neither async nor generic, or the program would compile it with less optimisation.
-fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
+fn serve(
+    exports: Weak<Exports>,
+    export: Rc<Export>,
+    file: Rc<ExportedFile>,
+    mut stream: UnixStream,
+) {
     let client = Connected::new(export, &stream);
     task::spawn_local(async move {
         let mut ending = client.0.ending.subscribe();
@@ -67,6 +72,9 @@ fn serve(export: Rc<Export>, file: Rc<ExportedFile>, mut stream: UnixStream) {
         };
         if !is_client {
             return;
+        }
+        if let Some(exports) = exports.upgrade().filter(|_| client.0.saved.is_managed_socket()) {
+            exports.note_guest(&client.0, &stream);
         }
         let served = match admit_and_serve(&client.0, &file, stream, ended).await {
             Ok(served) => served,

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - Such an export ends once it has been unused for a while, but not while a VM waits for it.
-//! - Each mount continues the sockets for which a VM waits, as it continues file exports.
+//! - Each mount continues the sockets whose VMs still run, as it continues file exports.
 
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
 use lunfs_core::FileId;
+use tokio::net::UnixStream;
 use tokio::task;
 use tokio::time::timeout;
 
 use super::{Export, ExportOptions, ExportSelector, Exports, Protocol, SavedExport, SavedList};
+use crate::export::machine::client_of;
 
 /// How long a managed export lasts without a client.
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(120);
@@ -42,22 +44,34 @@ impl Exports {
         options: &ExportOptions,
     ) -> Option<NewExport> {
         let export = self.at(&options.socket).filter(|it| it.id == id && it.saved.is(options))?;
-        match export.saved.is_managed_socket() && options.managed {
-            true => export.client_left.notify_waiters(),
-            false => export.file_state()?.changed.send_replace(()),
+        let mut warning = None;
+        if export.saved.is_managed_socket() {
+            export.client_left.notify_waiters();
+            warning = self.warn_of_other_writers(&export, &*export.file.upgrade()?).await;
+        } else {
+            export.file_state()?.changed.send_replace(());
         }
         let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
         let is_usable = !export.has_lost_socket().await;
-        is_usable.then_some(NewExport { not_yet: None, warning: Some(None), export: entry })
+        is_usable.then_some(NewExport { not_yet: None, warning: Some(warning), export: entry })
     }
 
-    /// Starts the managed sockets for which VMs wait, and keeps their list from now on.
+    /// Saves the process that has connected to a managed socket. The admission reports a failure.
+    pub(super) fn note_guest(&self, export: &Export, stream: &UnixStream) {
+        let guest = client_of(stream).ok().flatten();
+        if export.guest.replace(guest) != guest && !self.is_closed.get() {
+            self.save();
+        }
+    }
+
+    /// Starts the managed sockets of earlier daemons, and keeps their list from now on.
     pub async fn continue_managed_sockets(&self, list: &SavedList) {
         let list = list.of_managed_sockets();
-        let is_awaited = |export: &SavedExport| {
-            self.held.waiting_for(export.file()).is_some() && self.find(&export.socket).is_empty()
-        };
-        self.restore_if(&list, is_awaited).await;
+        // Their guests would get no writable disk, and wait for the next mount instead.
+        if self.read_only {
+            return;
+        }
+        self.restore_if(&list, |export| self.find(&export.socket).is_empty()).await;
         // A fenced host could not restore them. The list stays as it is for the next daemon.
         if self.volume.stopped().is_none() {
             self.managed_in.get_or_init(|| list);

@@ -16,6 +16,7 @@ use std::rc::Rc;
 use lunfs_api::Request;
 use lunfs_api::reply::ExportSettings;
 use lunfs_core::FileId;
+use lunfs_core::export::machine::Client;
 use lunfs_format::BlockNo;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::run::name_of;
@@ -27,6 +28,7 @@ use tokio::task;
 use super::clients::reconnects;
 use super::{Export, ExportOptions, Exports, Protocol, Start};
 use crate::export::file::ExportedFile;
+use crate::export::machine::is_alive;
 use crate::export::sockets::Name;
 use crate::sys::socket::Owner;
 
@@ -54,6 +56,9 @@ pub(crate) struct SavedExport {
     pub managed: bool,
     #[serde(default)]
     pub tpm: bool,
+    /// The ID and start time of the last process that a managed socket has served.
+    #[serde(default)]
+    guest: Option<(u64, u64)>,
 }
 
 impl SavedExport {
@@ -74,6 +79,7 @@ impl SavedExport {
             mode: options.mode,
             managed: options.managed,
             tpm: options.tpm,
+            guest: None,
         }
     }
 
@@ -86,12 +92,14 @@ impl SavedExport {
         (self.owner, self.mode) = ((owner.uid, owner.gid), mode);
     }
 
-    /// Whether it serves its file as `options` say. A manager takes any such export as it is.
+    /// Whether it serves its file as `options` say. A manager takes any such file export as it is.
     pub(super) fn is(&self, options: &ExportOptions) -> bool {
         (self.protocol, &self.snapshot) == (options.protocol, &options.snapshot)
             && (self.read_only, self.shared) == (options.read_only, options.shared)
             && (self.tpm || !options.tpm)
-            && (options.managed || !self.managed && self.access() == (options.owner, options.mode))
+            && (options.managed && self.protocol == Protocol::File
+                || self.managed == options.managed
+                    && self.access() == (options.owner, options.mode))
     }
 
     pub(super) fn settings(&self) -> ExportSettings {
@@ -114,6 +122,10 @@ impl SavedExport {
     /// The same export of the disk that has replaced its own.
     pub(super) fn moved_to(self, disk: FileId, path: &str) -> SavedExport {
         SavedExport { file: numbers(disk), path: path.into(), ..self }
+    }
+
+    fn guest(&self) -> Option<Client> {
+        self.guest.map(|(pid, start)| Client { pid, start, socket: 0 })
     }
 
     pub(super) fn is_of_snapshot(&self) -> bool {
@@ -245,7 +257,9 @@ impl Exports {
             tracing::error!(event = "export", %error, "the previous exports are not restored");
             Vec::new()
         });
-        for export in saved.into_iter().filter(is_due) {
+        // The export of a VM that has ended would keep it from starting on another host.
+        let may_be_needed = |export: &SavedExport| export.guest().as_ref().is_none_or(is_alive);
+        for export in saved.into_iter().filter(may_be_needed).filter(is_due) {
             let label = format!("{} at {}", export.path, export.socket);
             if let Err(error) = self.restore_one(export, Start::Restored).await {
                 let why = error.full_message();
@@ -256,6 +270,7 @@ impl Exports {
 
     pub(super) async fn restore_one(&self, export: SavedExport, start: Start) -> Result<()> {
         let origins = export.origins.clone();
+        let guest = export.guest();
         let (file, options) = export.into_options();
         for (name, origin) in options.snapshot.iter().chain(&options.since).zip(origins) {
             let all = self.volume.disks.snapshots(file).await;
@@ -264,7 +279,10 @@ impl Exports {
                 return Err(HostError::new(format!("its snapshot {name:?} was deleted")));
             }
         }
-        self.start_or_restore(file, options, start).await.map(drop)
+        let socket = options.socket.clone();
+        self.start_or_restore(file, options, start).await?;
+        self.at(&socket).inspect(|export| export.guest.set(export.guest.get().or(guest)));
+        Ok(())
     }
 
     /// Keeps `list` current from now on, for the daemon that follows a crash.
@@ -283,7 +301,7 @@ impl Exports {
 
     /// The exports that the next daemon would restore.
     fn to_restore(&self) -> Vec<SavedExport> {
-        let ours = |it: &Rc<Export>| (!it.is_passed()).then(|| it.saved.clone());
+        let ours = |it: &Rc<Export>| (!it.is_passed()).then(|| it.with_guest());
         let mut all: Vec<_> = self.list.borrow().iter().filter_map(ours).collect();
         for export in self.suspended.borrow().values().flat_map(|it| &it.exports) {
             if all.iter().all(|it| it.socket != export.socket) {
@@ -299,7 +317,7 @@ impl Exports {
         let mut saved = Vec::new();
         for export in all {
             let mut one =
-                export.file_state().map_or(export.saved.clone(), |it| it.export.borrow().clone());
+                export.file_state().map_or(export.with_guest(), |it| it.export.borrow().clone());
             if let Name::Socket(name) = export.socket_name()
                 && let Ok(Ok(Some((owner, mode)))) =
                     task::spawn_blocking(move || name.access()).await
@@ -365,6 +383,11 @@ impl Exports {
 }
 
 impl Export {
+    fn with_guest(&self) -> SavedExport {
+        let guest = self.guest.get().map(|guest| (guest.pid, guest.start));
+        SavedExport { guest, ..self.saved.clone() }
+    }
+
     async fn obstacle_to_resuming(&self) -> Option<String> {
         match self.file.upgrade()?.refusal_after_restart().await {
             Ok(refusal) => Some(format!("a client could not resume, since {}", refusal?)),

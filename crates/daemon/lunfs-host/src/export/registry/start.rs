@@ -106,6 +106,7 @@ impl Exports {
             through: options.through,
             clients: Cell::new(0),
             pids: RefCell::default(),
+            guest: Cell::new(None),
             client_left: Notify::new(),
             ending: watch::Sender::new(false),
             is_left_to_successor: Cell::new(false),
@@ -132,12 +133,11 @@ impl Exports {
             true => None,
             false => self.volume.disks.check(id, Operation::Use).await.err().map(|e| e.what),
         };
-        // A manager exports a disk on two hosts for a migration, and refuses a second VM itself.
-        let warning = Some(match options.incoming || options.managed {
+        let warning = Some(match options.incoming {
             true => None,
             false => self.warn_of_other_writers(&export, &file).await,
         });
-        task::spawn_local(accept(export, file));
+        task::spawn_local(accept(self.weak.clone(), export, file));
         Ok(NewExport { not_yet, warning, export: entry })
     }
 
@@ -194,13 +194,21 @@ impl Exports {
     }
 
     /// Logs and returns a warning if another export, on any host, can write the same file.
-    async fn warn_of_other_writers(&self, export: &Export, file: &ExportedFile) -> Option<String> {
+    pub(super) async fn warn_of_other_writers(
+        &self,
+        export: &Export,
+        file: &ExportedFile,
+    ) -> Option<String> {
         file.writer_lock()?;
         let own = [Some(export.number), self.held.number_of(file.id)];
         let is_exported = match locks::other_writable_exports(&self.volume, file.id, &own).await {
             Ok(others) => format!("is also exported for writing by {}", others?),
             Err(e) => format!("may also be exported for writing, as its locks are unknown ({e})"),
         };
+        // A manager exports a disk on two hosts for a migration, and refuses any other VM itself.
+        if export.saved.managed {
+            return Some(format!("it {is_exported}"));
+        }
         let effect = match file.is_disk {
             true => "while one has a client, those of the others wait or are refused",
             false => "nothing keeps two VMs from destroying it, unless both use vhost-user-blk",

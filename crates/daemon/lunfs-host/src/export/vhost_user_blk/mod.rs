@@ -50,6 +50,8 @@ pub fn queues(options: &ExportOptions) -> Result<u16> {
         return Err(HostError::new("vhost-user-blk is not supported on big-endian hosts"));
     }
     match options.queues {
+        // QEMU asks for one for each processor, and a manager's VM may have many.
+        None if options.managed => Ok(QUEUES_MAX),
         None => Ok(QUEUES),
         Some(count @ 1..=QUEUES_MAX) => Ok(count),
         Some(_) => Err(HostError::new(format!("a disk has 1 to {QUEUES_MAX} queues"))),
