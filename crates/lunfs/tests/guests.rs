@@ -74,6 +74,25 @@ fn a_request_of_any_length_is_executed() {
     assert_eq!(guest.execute(READ, 32 * MIB / 512, b"", data.len()), Err(FAILED), "its end");
 }
 
+/// The LUN gets such a write before the redo log does.
+#[test_needs(fuse)]
+fn a_large_first_write_survives_a_crash_of_the_daemon() {
+    let fixture = Fixture::new("guest-large");
+    let a = fixture.mount("a");
+    lunfs_harness::guest::create_disk(&fixture, "a/vm.raw");
+    let mut guest = Guest::connect(&export(&fixture, "a/vm.raw", &[]));
+    let data = bytes(1 << 20);
+    for number in 1..4 {
+        guest.execute(WRITE, number * MIB / 512, &data, 0).expect("a write");
+    }
+    assert!(!listed(&fixture).contains(r#""moved":0"#), "one has bypassed the core");
+    let _a = guest.restart_daemon(&fixture, a);
+    guest.reconnect(&export(&fixture, "a/vm.raw", &[]));
+    for number in 1..4 {
+        assert!(guest.execute(READ, number * MIB / 512, b"", 1 << 20).expect("a read") == data);
+    }
+}
+
 #[test_needs(fuse)]
 fn guest_is_notified_of_a_new_size() {
     let fixture = Fixture::new("guest-grown");

@@ -97,6 +97,7 @@ impl Core {
         self.guest.cache.insert(&self.budget, known);
         let terms = WriteTerms { range: 0..SIZE, log: Some(Arc::clone(&self.log)), may_log: true };
         let layout = Layout {
+            is_log: false,
             size: SIZE,
             may_split: true,
             has_backing: true,

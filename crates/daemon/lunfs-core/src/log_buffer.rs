@@ -142,6 +142,15 @@ impl LogBuffer {
         Ok(Some(Space { buffer, file, slot, has_entry: false }))
     }
 
+    /// Allocates the memory of the next small entries, which then need not wait for that.
+    pub(crate) fn grow_ahead(&self) {
+        let mut state = self.lock();
+        let (durable, is_armed) = (state.durable, state.is_armed);
+        if let Some(segments) = state.segments.as_mut().filter(|_| is_armed) {
+            segments.grow_ahead(durable);
+        }
+    }
+
     /// Starts to use a file that has no entries.
     pub(crate) fn attach(&self, file: Arc<dyn LogFile>, layout: LogLayout, seal: u64) {
         let mut state = self.lock();
@@ -199,7 +208,7 @@ impl LogBuffer {
         state.last_of(at, len) < state.durable
     }
 
-    /// Whether the second half of the log was needed since the last `take_flush_request`.
+    /// Whether the log has grown enough for a flush since the last `take_flush_request`.
     pub(crate) fn is_flush_due(&self) -> bool {
         self.lock().segments.as_ref().is_some_and(|segments| segments.is_flush_due)
     }

@@ -67,6 +67,9 @@ const WRITER_IDLE: Duration = Duration::from_millis(300);
 /// The change time of a file is committed this long after a client's flush.
 pub(crate) const TIMES_DELAY: Duration = Duration::from_millis(100);
 
+/// The regions of a file that may be loaded at once.
+const LOADS: usize = 32;
+
 /// A contiguous part of a direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
@@ -125,6 +128,8 @@ pub struct MapCache {
     /// A lookup or a change holds `state` too.
     regions: Arc<Cache<u64, Region>>,
     pub(crate) pool: Pool,
+    /// The core loads a region only with the one of these that its number selects.
+    loads: [tokio::sync::Mutex<()>; LOADS],
     /// Notified when an I/O ends.
     ended: Notify,
 }
@@ -155,6 +160,8 @@ struct State {
     /// How many more extents may change, and below which number the core is asked for more.
     room: usize,
     room_low: usize,
+    /// The start of a region that a stream is about to enter.
+    wanted: Option<u64>,
     /// The last write was logged.
     is_logging: bool,
     /// `BlockFile::replenish` is about to run.
@@ -324,6 +331,7 @@ impl MapCache {
         let is_due = !state.is_replenishing
             && state.layout.is_some()
             && (state.room < state.room_low
+                || state.wanted.is_some()
                 || self.pool.is_low()
                 || state.terms.log.as_ref().is_some_and(|log| log.is_flush_due()));
         state.is_replenishing |= is_due;
@@ -345,6 +353,17 @@ impl MapCache {
 
 /// The core's side.
 impl MapCache {
+    /// Waits for other loads of a region. The requests of a stream all miss it at once, and only
+    /// the first need read and decode the maps of all layers.
+    pub(crate) async fn begin_load(&self, region: u64) -> tokio::sync::MutexGuard<'_, ()> {
+        self.loads[region as usize % LOADS].lock().await
+    }
+
+    /// The start of a region that a stream is about to enter, and that is not cached.
+    pub(crate) fn take_wanted(&self) -> Option<u64> {
+        self.lock().wanted.take()
+    }
+
     /// The extents of a range that are not cached, all of one region.
     pub(crate) fn missing(&self, extents: Range<u64>) -> Vec<u64> {
         let unknown =

@@ -5,11 +5,12 @@
 //! | has no backing layer | one whole run | it will be filled, and read in sequence |
 //! | has one | the written blocks | most of it stays until the next snapshot |
 //! | is entered by a sequential write | one whole run | the rest follows |
+//! | gets a short write of a guest's log | the blocks that follow too | the next writes need no read |
 //! | has many runs, and a quarter of its data | one whole run, and moves | reads stay few |
 //! | is the target of a transfer | the written blocks | a copy must not outgrow its original |
 //!
-//! So a write takes at most four times its size above a backing layer. Without the feature
-//! `subextents` an extent has one run, from its start.
+//! So a write outside a stream takes at most four times its size above a backing layer.
+//! Without the feature `subextents` an extent has one run, from its start.
 
 mod streams;
 
@@ -54,6 +55,8 @@ pub(crate) struct Layout {
     pub has_backing: bool,
     /// The write continues a stream that has filled an extent.
     pub is_stream: bool,
+    /// It is a guest's short write in such a stream, like those to the log of a database.
+    pub is_log: bool,
     /// A transfer writes all that the extent will get.
     pub is_exact: bool,
     pub purpose: Purpose,
@@ -98,6 +101,7 @@ mod tests {
         may_split: true,
         has_backing: true,
         is_stream: false,
+        is_log: false,
         is_exact: false,
         purpose: Purpose::New,
     };

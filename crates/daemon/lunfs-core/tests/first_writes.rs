@@ -104,6 +104,63 @@ fn a_part_of_a_new_block_goes_through_the_core_and_keeps_the_writes_of_the_threa
     });
 }
 
+/// Each commit of a database took a read and the core thread, and moved its extent.
+#[test]
+fn a_log_passes_the_core_once_for_each_extent_and_changes_only_its_own_bytes() {
+    with_guest(async |guest, other| {
+        let mut expected = vec![OLD; SIZE as usize];
+        let mut write = async |at: u64, len: u64, byte: u8| {
+            expected[at as usize..][..len as usize].fill(byte);
+            guest.write(at, len, byte).await
+        };
+        write(0, EXTENT, 1).await;
+        write(EXTENT + 40 * B, B, 2).await;
+        guest.export.file.zero(2 * EXTENT + 20 * B, B, false).await.expect("a trim");
+        let mut through_core = Vec::new();
+        for (number, at) in (EXTENT..2 * EXTENT + 10 * B).step_by(2560).enumerate() {
+            // Its tables are written in between.
+            for table in 0..16 {
+                write(10 * EXTENT + table * EXTENT + number as u64 % 4 * 2 * B, B, 3).await;
+            }
+            if !write(at, 2560, 4).await {
+                through_core.push(at / B);
+            }
+            guest.flush().await;
+        }
+        assert_eq!(through_core, [64, 104, 127], "also after a block that had data");
+        expected[(2 * EXTENT + 20 * B) as usize..][..B as usize].fill(0);
+        assert_eq!(first_difference(&bytes(other, guest.disk).await, &expected), None);
+        let snapshot = other.disks.read_snapshot(guest.disk, b"s", 0, SIZE as usize).await;
+        assert!(snapshot == Ok(vec![OLD; SIZE as usize]));
+    });
+}
+
+/// Each of them read the maps of all layers.
+#[test]
+fn requests_that_miss_one_region_at_once_read_its_maps_once() {
+    let reads = |requests: u64| {
+        let count = std::cell::Cell::new(0);
+        on_volume(96 * MIB, async |env, lun| {
+            on_two_hosts(env, async |a, b| {
+                let disk = disk(a, "d", 256 * EXTENT).await;
+                put(a, disk, 0, &vec![OLD; 64 << 20]).await;
+                a.disks.snapshot(disk, b"s").await.expect("snapshot");
+                let export = Export::new(b, &machine(1), disk, false).await;
+                assert!(export.admits(1).await);
+                assert!(export.file.permit(0..B, false).await.expect("a permit").is_some());
+                lun.start_log();
+                let permit = |n| export.file.permit(200 * EXTENT + n * B..201 * EXTENT, false);
+                drop(futures_util::future::join_all((0..requests).map(permit)).await);
+                count.set(lun.take_log().len());
+            })
+            .await;
+        });
+        count.get()
+    };
+    assert!(reads(1) > 0);
+    assert_eq!(reads(8), reads(1));
+}
+
 #[test]
 fn a_new_block_shows_the_snapshot_until_its_write_has_completed() {
     with_guest(async |guest, _| {

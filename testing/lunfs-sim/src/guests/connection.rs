@@ -86,6 +86,9 @@ impl<'a> Connection<'a> {
         if rng.percent(1) && self.file.is_disk {
             return self.scatter().await;
         }
+        if rng.percent(1) && self.file.is_disk {
+            return self.append_to_log().await;
+        }
         let start = range.start / EXTENT * EXTENT;
         let (range, kind) = match rng.below(100) {
             0..2 => (start..start + EXTENT, 0),
@@ -105,6 +108,17 @@ impl<'a> Connection<'a> {
         for at in (8..40).step_by(2).map(|block| EXTENT + block * 4096) {
             let Some(_busy) = self.export.occupy(&(at..at + 4096)) else { return };
             self.change(&(at..at + 4096), self.export.world.model.tick()).await;
+        }
+    }
+
+    /// A stream that ends in short writes within the last window. Above a snapshot, the core then
+    /// copies the blocks that follow.
+    async fn append_to_log(&self) {
+        let mut at = 2 * EXTENT - (8 << 10);
+        for len in [[32 << 10; 8], [2560; 8]].concat() {
+            let Some(_busy) = self.export.occupy(&(at..at + len)) else { return };
+            self.change(&(at..at + len), self.export.world.model.tick()).await;
+            at += len;
         }
     }
 
@@ -165,6 +179,7 @@ impl<'a> Connection<'a> {
             };
             let replenishing = OptionFuture::from(is_due.then(|| file.replenish()));
             let (unwritten, _) = join(writing, replenishing).await;
+            file.cache.grow_log_ahead();
             let Some(unwritten) = unwritten? else {
                 world.count(|stats| match is_logged {
                     true => stats.guest_writes_logged += 1,

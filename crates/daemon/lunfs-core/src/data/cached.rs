@@ -77,6 +77,7 @@ impl DataPath {
         self.register(cache, &contents);
         let used = range.start / EXTENT..range.end.div_ceil(EXTENT);
         for region in used.start / REGION..used.end.div_ceil(REGION) {
+            let _loading = cache.begin_load(region).await;
             self.load_region(&load, region, &used).await?;
         }
         if is_write {

@@ -29,6 +29,7 @@ impl DataPath {
             may_split: inode.kind == FileKind::Layer && self.members.may_write_subextents(),
             has_backing: inode.layer.below.is_some(),
             is_stream: false,
+            is_log: false,
             is_exact: false,
             purpose: Purpose::New,
         }

@@ -10,7 +10,7 @@ use super::{DataPath, to_usize};
 use crate::chain::lookup::Chain;
 use crate::device::policy::Origin;
 use crate::env::Bytes;
-use crate::error::Result;
+use crate::error::{Kind, Result};
 use crate::inode::extent_guards::ExtentGuard;
 use crate::inode::map::{BLOCK_SIZE, EXTENT, ExtentRange, block_range, mask_of};
 use crate::inode::state::InodeState;
@@ -134,11 +134,16 @@ impl DataPath {
             // Another write may have allocated the blocks meanwhile.
             old = self.inodes.renew_entry(state.id, index, old);
         }
-        let space = match fits(&old) {
-            true => NewSpace::default(),
-            false => self.reserve_space(&target.layout, index, &old, &written).await?,
+        let ahead = match target.layout.is_log && !is_aligned {
+            true => Box::pin(self.reserve_ahead(target, &part, &old)).await?,
+            false => None,
+        };
+        let (written, space) = match ahead {
+            Some(ahead) => ahead,
+            None => (written.clone(), self.reserve_missing(target, index, &old, &written).await?),
         };
         let _guard = if is_aligned && fits(&old) { guard.share() } else { guard };
+        let touched = mask_of(written.clone());
         let payload = Payload::Part(from);
         let mut plan = ExtentWrite { index, old, space, touched, written, payload, _guard };
         if !is_aligned || (plan.space.replaces && plan.old.mask != 0) {
@@ -147,6 +152,44 @@ impl DataPath {
             Box::pin(self.assemble(target, &mut plan, &part, bytes)).await?;
         }
         Ok(plan)
+    }
+
+    async fn reserve_missing(
+        &self,
+        target: &Target<'_>,
+        index: u64,
+        old: &MapEntry,
+        blocks: &Range<u64>,
+    ) -> Result<NewSpace> {
+        match mask_of(blocks.clone()) & !old.allocated() {
+            0 => Ok(NewSpace::default()),
+            _ => self.reserve_space(&target.layout, index, old, blocks).await,
+        }
+    }
+
+    /// Extends a write that ends within a block of the backing chain by the blocks that follow
+    /// there, and reserves their space. They keep their data, and the next writes of a log are
+    /// overwrites, which need neither a read nor the core. `None`: the write stays as it is.
+    async fn reserve_ahead(
+        &self,
+        target: &Target<'_>,
+        part: &ExtentRange,
+        old: &MapEntry,
+    ) -> Result<Option<(Range<u64>, NewSpace)>> {
+        let written = block_range(part.from, part.to);
+        let last = written.end - 1;
+        let below = self.chains.backing(target.chain, part.index, !old.defined()).await?;
+        let shown = below.runs.iter().fold(0, |mask, run| mask | run.mask());
+        let in_file = target.layout.size.saturating_sub(part.index * EXTENT) / BLOCK_SIZE;
+        let end = in_file.min(last + u64::from((shown >> last).trailing_ones()));
+        if part.to.is_multiple_of(BLOCK_SIZE) || end <= written.end {
+            return Ok(None);
+        }
+        let extended = written.start..end;
+        match self.reserve_missing(target, part.index, old, &extended).await {
+            Err(e) if e.kind == Kind::NoSpace => Ok(None),
+            space => Ok(Some((extended, space?))),
+        }
     }
 
     /// Plans a write of a whole extent whose data is not at hand, if all its blocks are allocated.

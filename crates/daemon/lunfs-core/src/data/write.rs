@@ -37,6 +37,9 @@ struct Conditions {
 const WITHIN_SIZE: Conditions =
     Conditions { may_grow: false, unless_changed: None, effect: Effect::Write };
 
+/// The longest write of a stream that counts as one to a log.
+const LOG_WRITE_MAX: u64 = EXTENT / 4;
+
 impl DataPath {
     /// Writes all of `data`. It is durable after `fsync`.
     pub fn write(&self, file: FileId, at: u64, data: Vec<u8>) -> Boxed<'_, Result<()>> {
@@ -319,8 +322,13 @@ impl DataPath {
     }
 
     async fn write_mapped(&self, state: &InodeState, at: u64, data: &Bytes) -> Result<()> {
-        let is_stream = state.streams.borrow_mut().note(at..at + data.len() as u64) >= EXTENT;
-        self.write_with(state, Layout { is_stream, ..self.layout_for(state) }, at, data).await
+        let range = at..at + data.len() as u64;
+        // A guest's map cache also knows the writes that have not come through here.
+        let is_of_guest = state.loan().is_some_and(|loan| loan.cache.is_stream(&range));
+        let is_stream = state.streams.borrow_mut().note(range) >= EXTENT || is_of_guest;
+        let is_log = is_of_guest && data.len() as u64 <= LOG_WRITE_MAX;
+        self.write_with(state, Layout { is_stream, is_log, ..self.layout_for(state) }, at, data)
+            .await
     }
 
     /// The layout for a write that continues no stream.

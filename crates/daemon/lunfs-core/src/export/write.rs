@@ -124,7 +124,8 @@ impl BlockFile {
     pub fn replenish(&self) -> Boxed<'_, ()> {
         Box::pin(async move {
             self.flush_if_due();
-            self.load_cache(&FileIo { range: 0..0, is_write: true }).await;
+            let range = self.cache.take_wanted().map_or(0..0, |at| at..at + 1);
+            self.load_cache(&FileIo { range, is_write: true }).await;
             self.cache.end_replenishing();
         })
     }

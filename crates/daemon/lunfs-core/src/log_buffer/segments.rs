@@ -11,6 +11,10 @@ use super::layout::{DESCRIPTOR_LEN, LogLayout, PAGE};
 const SMALL: u64 = 1 << 20;
 /// Memory is allocated in steps of this size.
 const STEP: u64 = 256 << 10;
+/// The same for memory that no entry needs yet. Such a step is shorter than a request to an array.
+const AHEAD: u64 = 32 << 10;
+/// The least average size of the entries of a stream.
+const STREAM_ENTRY: u64 = 64 << 10;
 
 /// A descriptor and memory for its data.
 pub(super) struct Slot {
@@ -67,7 +71,8 @@ impl Segments {
         if (is_full || current.is_free(durable)) && !self.open_segment(durable) {
             return Ok(None);
         }
-        if !self.allocate(layout.table_len() + self.all[self.current].used + size, durable)? {
+        let end = layout.table_len() + self.all[self.current].used + size;
+        if !self.allocate(end, STEP, durable)? {
             return Ok(None);
         }
         let (start, segment) = (layout.start_of(self.current), &mut self.all[self.current]);
@@ -91,14 +96,25 @@ impl Segments {
         let Some(first) = self.all.iter().position(|segment| segment.is_free(durable)) else {
             return false;
         };
+        let is_stream =
+            self.all[self.current].used >= STREAM_ENTRY * self.all[self.current].descriptors.max(1);
         self.current = first;
         (self.all[first].descriptors, self.all[first].used) = (0, 0);
-        self.is_flush_due |= 2 * first >= self.all.len();
+        // New memory costs a stream more than a flush, which has few extents to commit.
+        let part = if is_stream { 8 } else { 2 };
+        self.is_flush_due |= part * first >= self.all.len();
         true
     }
 
+    /// Gives memory to the next small entries, unless they have it. A failure shows at their start.
+    pub fn grow_ahead(&mut self, durable: u64) {
+        let layout = self.layout;
+        let end = layout.table_len() + layout.data_len.min(self.all[self.current].used + AHEAD);
+        drop(self.allocate(end, AHEAD, durable));
+    }
+
     /// Gives the current segment memory up to `end`. `false`: a flush must make room instead.
-    fn allocate(&mut self, end: u64, durable: u64) -> io::Result<bool> {
+    fn allocate(&mut self, end: u64, step: u64, durable: u64) -> io::Result<bool> {
         let from = self.all[self.current].allocated;
         if end <= from {
             return Ok(true);
@@ -108,7 +124,7 @@ impl Segments {
         if used >= SMALL && self.file.is_short_of_space()? {
             return Ok(false);
         }
-        let to = end.next_multiple_of(STEP).min(self.layout.table_len() + self.layout.data_len);
+        let to = end.next_multiple_of(step).min(self.layout.table_len() + self.layout.data_len);
         self.file.allocate(self.layout.start_of(self.current) + from, to - from)?;
         self.all[self.current].allocated = to;
         Ok(true)

@@ -176,7 +176,7 @@ fn the_end_of_a_space_or_an_entry_wakes_a_writer_that_waits_for_room() {
 #[test]
 fn a_flush_is_requested_once_when_the_second_half_is_needed() {
     let (log, _) = armed();
-    (0..3).for_each(|_| write(&log, 0, MIB));
+    (0..3 * MIB / PAGE).for_each(|_| write(&log, 0, PAGE));
     assert!(!log.is_flush_due() && log.reserve(MIB + 1).is_err());
     write(&log, 0, 1);
     assert!(log.is_flush_due() && log.take_flush_request() && !log.is_flush_due());
@@ -241,4 +241,28 @@ fn a_log_on_a_nearly_full_file_system_keeps_one_mib_of_entries() {
     (0..2).for_each(|_| log.free_idle_memory().unwrap());
     file.notes().is_short_of_space = true;
     write(&log, 0, 1);
+}
+
+#[test]
+fn small_entries_find_the_memory_that_has_grown_ahead_of_them() {
+    let (log, file) = armed();
+    write(&log, 0, PAGE);
+    for _ in 1..MIB / PAGE {
+        log.grow_ahead();
+        let before = file.notes().allocated.len();
+        write(&log, 0, PAGE);
+        assert_eq!(file.notes().allocated.len(), before);
+    }
+    log.grow_ahead();
+    let end = file.notes().allocated.iter().map(|(at, len)| at + len).max();
+    assert_eq!(end, Some(LAYOUT.start_of(1)));
+}
+
+#[test]
+fn a_stream_is_flushed_earlier_than_small_entries() {
+    for (len, is_due) in [(64 << 10, true), (60 << 10, false)] {
+        let (log, _) = armed();
+        (0..20).for_each(|_| write(&log, 0, len));
+        assert_eq!(log.is_flush_due(), is_due);
+    }
 }

@@ -45,6 +45,7 @@ impl Rig {
     fn open(&self, range: Range<u64>, room: usize) {
         let terms = WriteTerms { range, log: Some(Arc::clone(&self.log)), may_log: true };
         let layout = Layout {
+            is_log: false,
             size: SIZE,
             may_split: true,
             has_backing: true,

@@ -60,6 +60,13 @@ enum Obstacle {
     Permanent,
 }
 
+/// The start of the next region, if a write of a stream covers the start of its own.
+fn region_ahead(write: &Range<u64>, size: u64) -> Option<u64> {
+    let entered = write.start.next_multiple_of(REGION * EXTENT);
+    let next = entered + REGION * EXTENT;
+    (entered < write.end && next < size).then_some(next)
+}
+
 impl MapCache {
     /// With `is_loaded`, the core has just brought the cache up to date for this write.
     pub(super) fn route_write(
@@ -129,6 +136,9 @@ impl MapCache {
             for part in extent_ranges(at, len) {
                 self.allocate(state, &Layout { is_stream, ..layout }, &part)?;
             }
+            if is_stream {
+                state.wanted = region_ahead(range, state.size).or(state.wanted);
+            }
         }
         Ok(Some(LoggedWrite { log, entry: None, is_first }))
     }
@@ -185,10 +195,22 @@ impl MapCache {
 
     /// Memory in the redo log for the next write, if the last one was logged.
     pub fn reserve_ahead(&self, len: u64) -> Option<Space> {
+        self.log_in_use()?.reserve(len).ok()?
+    }
+
+    /// Lets the redo log grow while the LUN executes a logged write, and not before the next one.
+    pub fn grow_log_ahead(&self) {
+        self.log_in_use().inspect(|log| log.grow_ahead());
+    }
+
+    fn log_in_use(&self) -> Option<Arc<LogBuffer>> {
         let state = self.lock();
-        let log = state.terms.log.clone().filter(|_| state.is_logging)?;
-        drop(state); // Equivalent mutation (delete): the mutex is only held longer.
-        log.reserve(len).ok()?
+        state.terms.log.clone().filter(|_| state.is_logging)
+    }
+
+    /// Whether a recent write continues a stream that has filled an extent.
+    pub(crate) fn is_stream(&self, write: &Range<u64>) -> bool {
+        self.lock().streams.length_before(write) >= EXTENT
     }
 }
 

@@ -11,7 +11,7 @@ use super::source::{Source, SourceKind};
 
 const PAGE: u64 = 4096;
 /// `BIO_MAX_VECS` of the kernel.
-const PAGES_MAX: u64 = 256;
+pub const PAGES_MAX: u64 = 256;
 
 /// The limits of a request queue.
 #[derive(Clone, Copy, Debug)]

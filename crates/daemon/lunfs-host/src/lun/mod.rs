@@ -47,7 +47,7 @@ pub(crate) use buffer::Buffer;
 pub use caw::{Exchange, compare_and_write_blocking};
 pub(crate) use errno::{Op, Storage, translate};
 pub use exclusive::ExclusiveOpen;
-pub(crate) use limits::Limits;
+pub(crate) use limits::{Limits, PAGES_MAX};
 pub use source::{Access, FileKey, Source, SourceKind};
 pub(crate) use unit::Window;
 pub use uring::{IoEngine, UringLun};

@@ -81,7 +81,7 @@ const FRESH_DATABASE: Workload = fresh("database after a snapshot", &[TABLES, LO
 const FRESH_FILES: Workload = fresh("file server after a snapshot", &[FILES, SYNCS]);
 
 /// In the order in which they run. The trims of the file server end the warm state.
-pub const WORKLOADS: [Workload; 23] = [
+pub const WORKLOADS: [Workload; 24] = [
     warm("4 KiB read at depth 1", &[READ]),
     warm("4 KiB read at depth 32", &[Stream { depth: 32, ..READ }]),
     warm("1 MiB read at depth 8", &[Stream { reads: 100, ..LARGE_WRITE }]),
@@ -98,6 +98,7 @@ pub const WORKLOADS: [Workload; 23] = [
     fresh("1 MiB first write at depth 8", &[LARGE_WRITE]),
     fresh("4 KiB first write + flush", &[FLUSHED]),
     fresh("4 KiB first write + flush beside readers", &[READERS, FLUSHED]),
+    fresh("commits of its log alone after a snapshot", &[LOG]),
     fresh("commits of the database after a snapshot", COMMITS),
     FRESH_DATABASE,
     FRESH_FILES,

@@ -1,5 +1,6 @@
 //! The direct path of a guest thread: I/O between a request's memory and the LUN, without the core.
-//! A write that needs an entry in the redo log goes to the LUN from there.
+//! A write that needs an entry in the redo log goes to the LUN from there. A large one goes from its
+//! own memory, and is copied into the log while the LUN works.
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
@@ -17,10 +18,13 @@ use lunfs_sys::boottime;
 use super::in_flight::ActiveRequest;
 use super::mailbox::Command;
 use super::pipeline::{Action, GuestRequest, Pipeline};
-use super::uring::{GuestUring, RUN_MAX, Run, Vector};
+use super::runs::{Data, runs};
+use super::uring::{GuestUring, Vector};
 use crate::export::file::DIRECT_MAX;
 use crate::export::log_file::LogMemory;
-use crate::lun::Limits;
+
+/// The least write that is copied into the redo log after its submission.
+const LATE_COPY_MIN: usize = 64 << 10;
 
 /// Permission for direct I/O.
 #[derive(Debug)]
@@ -80,6 +84,7 @@ impl<R: GuestRequest> Pipeline<R> {
             if !active.begin_entry(write)? {
                 permit = None;
             }
+            self.has_logged = true;
             if self.mailbox.cache.begin_replenishing() {
                 self.send(Command::Replenish);
             }
@@ -89,7 +94,7 @@ impl<R: GuestRequest> Pipeline<R> {
         let Some(permit) = permit else { return self.fall_back_to_copying(tag) };
         let uring = self.uring.as_mut().expect("the ring outlives all permits");
         let (segments, until) = permit.parts();
-        let runs = active.runs(is_write, segments, uring.limits());
+        let runs = runs(active, segments, is_write.then(|| uring.limits()));
         active.permit = Some(permit);
         let runs = runs?;
         if runs.is_empty() {
@@ -97,7 +102,10 @@ impl<R: GuestRequest> Pipeline<R> {
         }
         // SAFETY: the request stays in `in_flight`, untouched, until the ring has returned its tag.
         if unsafe { uring.queue(tag, is_write, runs, until) } {
-            return uring.submit_if_due();
+            return match active.is_log_empty {
+                true => uring.submit().and_then(|()| active.fill_log()),
+                false => uring.submit_if_due(),
+            };
         }
         self.return_permit(tag, DirectEnd::Repeat);
         self.fall_back_to_copying(tag)
@@ -134,7 +142,11 @@ impl<R: GuestRequest> Pipeline<R> {
         let active = self.in_flight.get(tag);
         let is_write = matches!(active.action, Action::Write { .. });
         let (_, until) = active.permit.as_ref().expect("direct I/O has a permit").parts();
-        let end = DirectEnd::decide(is_write, errors, || boottime() >= until);
+        let end = match DirectEnd::decide(is_write, errors, || boottime() >= until) {
+            // R23: the copy has failed, so a replay of the entry would write an earlier one's data.
+            DirectEnd::Complete if active.is_log_empty => DirectEnd::Repeat,
+            end => end,
+        };
         self.return_permit(tag, end)
     }
 
@@ -170,47 +182,39 @@ impl<R: GuestRequest> Pipeline<R> {
 }
 
 impl<R: GuestRequest> ActiveRequest<R> {
-    /// Copies the data into the redo log, unless it lies there. `false`: the log has no room.
+    /// Gives the data memory in the redo log, unless it lies there. `false`: the log has no room.
     fn begin_entry(&mut self, write: &mut CachedIo) -> io::Result<bool> {
         if self.in_log.is_none() {
             self.in_log = write.reserve().map(LogMemory);
-            self.in_log.iter_mut().try_for_each(|memory| self.request.copy_data(memory))?;
+            self.is_log_empty = self.in_log.is_some();
+            if self.in_log.as_ref().is_some_and(|memory| memory.len() < LATE_COPY_MIN) {
+                self.fill_log()?;
+            }
         }
         Ok(self.in_log.as_mut().is_some_and(|LogMemory(space)| write.begin_entry(space)))
     }
 
-    /// Pairs the segments with the memory of the data, and zeroes that of holes.
-    fn runs(
-        &mut self,
-        is_write: bool,
-        segments: &[Segment],
-        limits: Limits,
-    ) -> io::Result<Vec<Run>> {
-        let (mut runs, mut from) = (Vec::new(), 0);
-        for segment in segments {
-            let end = from + segment.len;
-            while from < end {
-                let at = segment.at.map(|at| at + segment.len - (end - from));
-                let limit = at.filter(|_| is_write).map_or(RUN_MAX, |at| limits.len_at(at));
-                let len = RUN_MAX.min(limit).min(end - from);
-                match at {
-                    Some(at) => {
-                        let memory = self.vectors(is_write, from as usize, len as usize)?;
-                        runs.push(Run { at, memory });
-                    }
-                    None => self.request.zero(from as usize, len as usize)?,
-                }
-                from += len;
+    fn fill_log(&mut self) -> io::Result<()> {
+        self.request.copy_data(self.in_log.as_mut().expect("the data has memory in the log"))?;
+        self.is_log_empty = false;
+        Ok(())
+    }
+}
+
+impl<R: GuestRequest> Data for ActiveRequest<R> {
+    fn vectors(&mut self, from: u64, len: u64) -> io::Result<Vec<Vector>> {
+        let (from, len) = (from as usize, len as usize);
+        let is_write = matches!(self.action, Action::Write { .. });
+        match &mut self.in_log {
+            Some(memory) if !self.is_log_empty => {
+                Ok(vec![Vector::of(&mut memory[from..from + len])])
             }
+            _ => self.request.vectors(is_write, from, len),
         }
-        Ok(runs)
     }
 
-    fn vectors(&mut self, is_write: bool, from: usize, len: usize) -> io::Result<Vec<Vector>> {
-        match &mut self.in_log {
-            Some(memory) => Ok(vec![Vector::of(&mut memory[from..from + len])]),
-            None => self.request.vectors(is_write, from, len),
-        }
+    fn zero(&mut self, from: u64, len: u64) -> io::Result<()> {
+        self.request.zero(from as usize, len as usize)
     }
 }
 

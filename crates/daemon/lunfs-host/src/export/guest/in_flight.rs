@@ -24,8 +24,10 @@ pub struct ActiveRequest<R> {
     /// It has qualified for direct I/O, and got no permit.
     pub is_declined: bool,
     pub permit: Option<Permit>,
-    /// The data of a write, if it lies in the redo log. The memory of `request` is then unused.
+    /// The data of a write, if it lies in the redo log.
     pub in_log: Option<LogMemory>,
+    /// That memory has yet to get the data, and the LUN writes from the memory of `request`.
+    pub is_log_empty: bool,
 }
 
 /// The requests in flight, indexed by tag.

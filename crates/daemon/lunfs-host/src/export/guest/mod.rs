@@ -9,7 +9,7 @@
 //! | module | job |
 //! |---|---|
 //! | `pipeline` | a request from its start to its result; start reading here |
-//! | `direct`, `uring`, `flush` | the part of that path that bypasses the core |
+//! | `direct`, `runs`, `uring`, `flush` | the part of that path that bypasses the core |
 //! | `in_flight` | the requests in flight, and their limits |
 //! | `mailbox` | the messages between both threads |
 //! | `core_thread` | map lookups, copied I/O and flushes on behalf of a guest thread |
@@ -24,6 +24,7 @@ mod in_flight;
 mod mailbox;
 mod pipeline;
 mod pool;
+mod runs;
 mod thread;
 mod uring;
 

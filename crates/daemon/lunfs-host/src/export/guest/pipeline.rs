@@ -93,6 +93,8 @@ pub struct Pipeline<R: GuestRequest> {
     pub(super) flusher: Option<Flusher>,
     pub(super) in_flight: InFlight<R>,
     finished: VecDeque<Finished<R>>,
+    /// A write has got an entry in the redo log since the last `submit`.
+    pub(super) has_logged: bool,
 }
 
 impl<R: GuestRequest> Pipeline<R> {
@@ -102,7 +104,7 @@ impl<R: GuestRequest> Pipeline<R> {
         uring: Option<GuestUring>,
     ) -> Pipeline<R> {
         let (in_flight, finished) = Default::default();
-        Pipeline { mailbox, commands, uring, flusher: None, in_flight, finished }
+        Pipeline { mailbox, commands, uring, flusher: None, in_flight, finished, has_logged: false }
     }
 
     pub(super) fn with_flusher(self, flusher: Flusher) -> Pipeline<R> {
@@ -162,6 +164,7 @@ impl<R: GuestRequest> Pipeline<R> {
             is_declined: false,
             permit: None,
             in_log,
+            is_log_empty: false,
         };
         let tag = self.in_flight.add(active);
         if is_direct { self.try_direct(tag) } else { self.forward_to_core(tag) }
@@ -169,7 +172,11 @@ impl<R: GuestRequest> Pipeline<R> {
 
     /// Submits the direct I/O that has started since the last call, as one batch.
     pub fn submit(&mut self) -> io::Result<()> {
-        self.uring.as_mut().map_or(Ok(()), GuestUring::submit)
+        self.uring.as_mut().map_or(Ok(()), GuestUring::submit)?;
+        if std::mem::take(&mut self.has_logged) {
+            self.mailbox.cache.grow_log_ahead();
+        }
+        Ok(())
     }
 
     /// Moves a request from the direct path to the copying path, once there is buffer space.
@@ -204,7 +211,7 @@ impl<R: GuestRequest> Pipeline<R> {
             }
             Action::Read { at, len } => (Op::Read { at, len }, len),
             Action::Write { at, len } => {
-                let pieces = match active.in_log.take() {
+                let pieces = match active.in_log.take().filter(|_| !active.is_log_empty) {
                     Some(data) => data.chunks(PIECE as usize).map(Buffer::copy_of).collect(),
                     None => active.request.take_data(at, len)?,
                 };

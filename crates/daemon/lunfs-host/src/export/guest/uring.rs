@@ -20,6 +20,7 @@ use lunfs_sys::boottime;
 use lunfs_sys::latency::Timer;
 use rustix::event::{PollFd, PollFlags, poll};
 
+use super::runs::Run;
 use crate::lun::{Limits, Op, Source, Storage, translate};
 use crate::sys::polling::LunSpeed;
 
@@ -27,9 +28,7 @@ use crate::sys::polling::LunSpeed;
 const SUBMISSIONS_MAX: usize = 1024;
 /// The smallest batch that is submitted while more requests may follow.
 const BATCH_MIN: usize = 8;
-/// Bytes and buffers per submission, which together span at most 256 pages. The kernel splits
-/// larger I/O, and a missing page in one of the parts then looks like an error of the LUN.
-pub const RUN_MAX: u64 = 512 << 10;
+/// The buffers of a request that qualifies for direct I/O.
 pub const BUFFERS_MAX: usize = 128;
 /// `IORING_ENTER_GETEVENTS`.
 const GET_EVENTS: u32 = 1;
@@ -48,13 +47,11 @@ impl Vector {
     pub fn of(bytes: &mut [u8]) -> Vector {
         Vector(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() })
     }
-}
 
-/// A contiguous LUN range of at most `RUN_MAX` bytes, and memory of the same length.
-#[derive(Debug)]
-pub struct Run {
-    pub at: u64,
-    pub memory: Vec<Vector>,
+    /// Its address and its length.
+    pub fn range(&self) -> (u64, u64) {
+        (self.0.iov_base.addr() as u64, self.0.iov_len as u64)
+    }
 }
 
 struct Submission {
@@ -113,8 +110,7 @@ impl GuestUring {
         runs: Vec<Run>,
         until: Instant,
     ) -> bool {
-        let range = |Vector(it): &Vector| (it.iov_base.addr() as u64, it.iov_len as u64);
-        let is_whole = |run: &Run| self.limits().can_gather(run.memory.iter().map(range));
+        let is_whole = |run: &Run| self.limits().can_gather(run.memory.iter().map(Vector::range));
         if runs.len() > SUBMISSIONS_MAX - self.submissions.len() - self.queued.len()
             || (is_write && !runs.iter().all(is_whole))
             || self.source.breaks.is_in_doubt()
@@ -318,7 +314,7 @@ mod tests {
             .iter()
             .map(|(from, len)| Vector(memory.part(*from, *len).unwrap().iovec()))
             .collect();
-        Run { at, memory }
+        Run::new(at, memory)
     }
 
     fn submit(

@@ -47,6 +47,10 @@ impl Exports {
         let mut warning = None;
         if export.saved.is_managed_socket() {
             export.client_left.notify_waiters();
+            if export.clients.get() == 0 && export.guest.take().is_some() {
+                // A new VM is about to connect.
+                self.save();
+            }
             warning = self.warn_of_other_writers(&export, &*export.file.upgrade()?).await;
         } else {
             export.file_state()?.changed.send_replace(());

@@ -128,6 +128,11 @@ impl SavedExport {
         self.guest.map(|(pid, start)| Client { pid, start, socket: 0 })
     }
 
+    /// The export of a VM that has ended would only keep it from starting on another host.
+    fn may_be_needed(&self) -> bool {
+        self.guest().as_ref().is_none_or(is_alive)
+    }
+
     pub(super) fn is_of_snapshot(&self) -> bool {
         self.snapshot.is_some()
     }
@@ -257,9 +262,7 @@ impl Exports {
             tracing::error!(event = "export", %error, "the previous exports are not restored");
             Vec::new()
         });
-        // The export of a VM that has ended would keep it from starting on another host.
-        let may_be_needed = |export: &SavedExport| export.guest().as_ref().is_none_or(is_alive);
-        for export in saved.into_iter().filter(may_be_needed).filter(is_due) {
+        for export in saved.into_iter().filter(SavedExport::may_be_needed).filter(is_due) {
             let label = format!("{} at {}", export.path, export.socket);
             if let Err(error) = self.restore_one(export, Start::Restored).await {
                 let why = error.full_message();
@@ -311,7 +314,7 @@ impl Exports {
         all
     }
 
-    /// The current exports. Their sockets keep an owner or mode that was changed by hand.
+    /// The exports that are to go on. Their sockets keep an owner or mode that was changed by hand.
     pub async fn to_saved(&self) -> Vec<SavedExport> {
         let all = self.list.borrow().clone();
         let mut saved = Vec::new();
@@ -324,7 +327,7 @@ impl Exports {
             {
                 one.set_access(owner, mode);
             }
-            saved.push(one);
+            saved.extend(Some(one).filter(SavedExport::may_be_needed));
         }
         saved
     }
