@@ -135,6 +135,8 @@ fn a_bad_source_fails_only_the_start() {
             ok(&fixture, &format!("lunfs libvirt-hook vm {operation} begin - <domain.xml"));
         }
     }
+    // libvirt deleted the saved memory of a domain whose volume was not mounted yet.
+    ok(&fixture, &hook("restore"));
     assert_eq!(fs::read(export_of(&fixture, "a/overlay")).unwrap(), b"kept");
 }
 

@@ -118,6 +118,22 @@ fn a_vm_that_has_sent_no_request_keeps_others_out_and_gets_its_socket_back() {
     assert!(!other.exists());
 }
 
+/// `status` said that all was well.
+#[test_needs(fuse)]
+fn a_vm_whose_disk_was_taken_during_a_crash_is_reported() {
+    let fixture = Fixture::new("socket-taken");
+    let (mut a, mut guest, socket) = start(&fixture);
+    let _b = fixture.mount("b");
+    kill_daemon(&fixture, &mut a);
+    let other = define(&fixture, "b/d");
+    ok(&fixture, &format!("{SWITCH}; {}", hook("prepare")));
+    let mut second = Guest::connect(&other);
+    second.execute(WRITE, 0, &[1; 512], 0).unwrap();
+    let _a = fixture.mount("a");
+    guest.assert_refused(&socket);
+    wait_until("the report", || listed(&fixture).contains(r#""state":"guest_"#));
+}
+
 /// Its export would have kept it from starting on another host.
 #[test_needs(fuse)]
 fn the_socket_of_a_vm_that_has_ended_does_not_return() {

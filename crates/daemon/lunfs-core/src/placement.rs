@@ -5,7 +5,7 @@
 //! | has no backing layer | one whole run | it will be filled, and read in sequence |
 //! | has one | the written blocks | most of it stays until the next snapshot |
 //! | is entered by a sequential write | one whole run | the rest follows |
-//! | gets a short write of a guest's log | the blocks that follow too | the next writes need no read |
+//! | has a guest's log | the following blocks too | its next writes need no read |
 //! | has many runs, and a quarter of its data | one whole run, and moves | reads stay few |
 //! | is the target of a transfer | the written blocks | a copy must not outgrow its original |
 //!

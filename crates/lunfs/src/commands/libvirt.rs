@@ -102,7 +102,12 @@ fn prepare_incoming(call: &Call<'_>) -> Result<()> {
     if is_migration {
         lunfs_vm::libvirt::wait_until_released(call.xml)?;
     }
-    exports::start(call.xml, Start { user: None, is_incoming: is_migration })?;
+    match exports::start(call.xml, Start { user: None, is_incoming: is_migration }) {
+        // After a failure of `restore`, libvirt 11.3 deletes the saved memory and reports success.
+        // It keeps that if `prepare` fails, which follows.
+        Err(error) if !is_migration => errln!("{error:#}"),
+        started => started?,
+    }
     domains::hook(call, launch)?;
     // Last, since `prepare` must follow it soon.
     if is_migration { incoming::note(call.name) } else { Ok(()) }

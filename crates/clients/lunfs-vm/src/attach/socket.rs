@@ -38,6 +38,11 @@ pub(crate) fn path_of(disk: &str) -> Result<String> {
     require!(disk.len() <= len_max, Invalid, "its path has more than {len_max} bytes");
     let leaves = Path::new(disk).components().any(|part| part == Component::ParentDir);
     require!(!leaves, Invalid, "its path contains `..`");
+    // libvirt 11.3 saves this path without escaping it, and then cannot read its own definition.
+    let odd = disk.chars().find(|c| matches!(c, '&' | '<' | '\'') || c.is_control());
+    if let Some(odd) = odd {
+        refuse!(Invalid, "libvirt cannot store a socket whose path contains {odd:?}");
+    }
     Ok(format!("{SOCKET_EXPORTS}{disk}"))
 }
 
@@ -71,7 +76,7 @@ fn export(real: &Path, socket: &str, start: Start) -> Result<()> {
     require!(
         disk.xattr(SHARED_XATTR)?.is_none(),
         Unsupported,
-        "it has become a shared disk: give it a file export with `lunfs libvirt-xml --attachment file`"
+        "it has become a shared disk: switch back with `lunfs libvirt-xml --attachment file`"
     );
     let is_free = || ensure_free(&disk, socket, start);
     poll(LEAVE_MAX, || is_free().ok()).map_or_else(is_free, Ok)?;

@@ -172,7 +172,7 @@ pub fn start(xml: &str, start: Start) -> Result<()> {
     Ok(())
 }
 
-/// The sockets of a running domain at which nothing is exported. Its guest sees no error, and waits.
+/// The sockets of a running domain at which nothing is exported. Its guest waits there.
 pub fn unserved(xml: &Xml<'_>) -> Vec<String> {
     xml.sockets().filter(|path| socket::is_unserved(path)).collect()
 }

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-/// Streams that are followed at once. Each scattered write counts as one, and a database has many of
-/// those between two writes of its log.
+/// Streams that are followed at once. Each scattered write counts as one, and a database has many
+/// of those between two writes of its log.
 const STREAMS: usize = 32;
 
 /// The byte ranges that consecutive writes have covered, the most recent first.

@@ -156,6 +156,8 @@ struct Export {
     pids: RefCell<Vec<i32>>,
     /// The last process that a managed socket has served.
     guest: Cell<Option<Client>>,
+    /// Its last connection was refused, so it keeps reconnecting.
+    is_turned_away: Cell<bool>,
     /// Also notified when a manager asks for the export again.
     client_left: Notify,
     ending: watch::Sender<bool>,

@@ -26,7 +26,7 @@ impl Disks for Volume {
 const DOMAIN: &str = "<domain><vcpu>2</vcpu><devices>
     <disk type='file' device='disk' snapshot='internal'>
       <driver name='qemu' type='raw' cache='none' discard='unmap' queues='2'/>
-      <source file='/run/lunfs-disks/m/a&#38;b'/>
+      <source file='/run/lunfs-disks/m/a, b'/>
       <serial>own</serial>
       <target dev='vda' bus='virtio'/>
       <boot order='1'/>
@@ -47,7 +47,7 @@ fn a_disk_is_switched_once_and_back_and_stays_the_same_file() {
         "<memoryBacking><source type='memfd'/><access mode='shared'/></memoryBacking>",
         "<disk type='vhostuser' device='disk' snapshot='no'>",
         "<driver name='qemu' type='raw' queues='2'/>",
-        "path='/run/lunfs-vhost/m/a&#38;b'><reconnect enabled='yes' timeout='1'/>",
+        "path='/run/lunfs-vhost/m/a, b'><reconnect enabled='yes' timeout='1'/>",
         "<boot order='1'/>",
     ] {
         assert!(new.contains(part), "{new}");
@@ -56,8 +56,8 @@ fn a_disk_is_switched_once_and_back_and_stays_the_same_file() {
     assert_eq!(switched_back(&new).replace("\n  <devices>", "<devices>"), DOMAIN);
     let [old, new] = [DOMAIN, &new].map(|xml| Xml::parse(xml).unwrap());
     assert_eq!((old.files(), old.disks()), (new.files(), new.disks()));
-    assert_eq!(new.files()[0].attachment, Attachment::Export("/m/a&b".into()));
-    assert_eq!(Vec::from_iter(new.sockets()), ["/run/lunfs-vhost/m/a&b"]);
+    assert_eq!(new.files()[0].attachment, Attachment::Export("/m/a, b".into()));
+    assert_eq!(Vec::from_iter(new.sockets()), ["/run/lunfs-vhost/m/a, b"]);
     ensure_reconnects(&new.layers().next().unwrap()).unwrap();
 }
 
@@ -82,8 +82,10 @@ fn a_disk_that_would_lose_something_keeps_its_file_export_with_the_reason() {
         ("b'/>", "b'><encryption format='luks'/></source>", "<encryption>"),
         ("b'/>", "b' startupPolicy='optional'/>", "startupPolicy"),
         (">own<", ">other<", "serial other"),
-        ("a&#38;b", "plain", "no disk"),
-        ("a&#38;b", &long, "91 bytes"),
+        ("a, b", "plain", "no disk"),
+        ("a, b", &long, "91 bytes"),
+        ("a, b", "r&#38;d", "contains '&'"),
+        ("a, b", "bob&#39;s", "cannot store"),
         ("<vcpu>2", "<vcpu>257", "processors"),
         ("<vcpu>", "<maxMemory slots='25'>9</maxMemory><vcpu>", "slots"),
         ("<vcpu>", "<launchSecurity type='sev'/><vcpu>", "private"),
@@ -122,10 +124,10 @@ fn the_memory_keeps_its_options_and_stays_shared_for_other_devices() {
 fn a_copy_gets_the_socket_of_its_own_disk_or_else_its_file_export() {
     let original = switched(DOMAIN);
     let copy = |path: &str| {
-        let disks = vec![NewDisk { named: Some("/m/a&b"), stored_as: None, path: path.into() }];
+        let disks = vec![NewDisk { named: Some("/m/a, b"), stored_as: None, path: path.into() }];
         Xml::parse(&original).unwrap().of_copy(&NewFiles { disks, variables: None, tpm: None })
     };
-    assert_eq!(copy("/n/c"), original.replace("/m/a&#38;b", "/n/c"));
+    assert_eq!(copy("/n/c"), original.replace("/m/a, b", "/n/c"));
     let long = "/n".repeat(46);
     assert!(copy(&long).contains(&format!("<source file='/run/lunfs-disks{long}'/>")));
 }

@@ -1,6 +1,6 @@
 //! The direct path of a guest thread: I/O between a request's memory and the LUN, without the core.
-//! A write that needs an entry in the redo log goes to the LUN from there. A large one goes from its
-//! own memory, and is copied into the log while the LUN works.
+//! A write that needs an entry in the redo log goes to the LUN from there. A large one goes from
+//! its own memory, and is copied into the log while the LUN works.
 //!
 //! ```text
 //!  try_direct --map cache--------------------> queue_direct --> finish_direct --> finish
@@ -18,7 +18,7 @@ use lunfs_sys::boottime;
 use super::in_flight::ActiveRequest;
 use super::mailbox::Command;
 use super::pipeline::{Action, GuestRequest, Pipeline};
-use super::runs::{Data, runs};
+use super::runs::{RequestMemory, runs};
 use super::uring::{GuestUring, Vector};
 use crate::export::file::DIRECT_MAX;
 use crate::export::log_file::LogMemory;
@@ -201,7 +201,7 @@ impl<R: GuestRequest> ActiveRequest<R> {
     }
 }
 
-impl<R: GuestRequest> Data for ActiveRequest<R> {
+impl<R: GuestRequest> RequestMemory for ActiveRequest<R> {
     fn vectors(&mut self, from: u64, len: u64) -> io::Result<Vec<Vector>> {
         let (from, len) = (from as usize, len as usize);
         let is_write = matches!(self.action, Action::Write { .. });

@@ -30,7 +30,7 @@ pub struct Run {
 }
 
 /// The memory of a request's data.
-pub trait Data {
+pub trait RequestMemory {
     /// The memory of a range.
     fn vectors(&mut self, from: u64, len: u64) -> io::Result<Vec<Vector>>;
     /// Zeroes a range.
@@ -68,7 +68,7 @@ impl Run {
 }
 
 /// The first command for a range of the data, which lies at `at` on the LUN.
-fn first_run(data: &mut impl Data, from: u64, len: u64, at: u64) -> io::Result<Run> {
+fn first_run(data: &mut impl RequestMemory, from: u64, len: u64, at: u64) -> io::Result<Run> {
     let mut len = len.min(PAGES_MAX * PAGE);
     loop {
         let memory = data.vectors(from, len)?;
@@ -81,7 +81,7 @@ fn first_run(data: &mut impl Data, from: u64, len: u64, at: u64) -> io::Result<R
 
 /// Pairs the segments with the memory of the data, and zeroes that of holes. A write has `limits`.
 pub fn runs(
-    data: &mut impl Data,
+    data: &mut impl RequestMemory,
     segments: &[Segment],
     limits: Option<Limits>,
 ) -> io::Result<Vec<Run>> {
@@ -118,7 +118,7 @@ mod tests {
     /// Data at an address that is never accessed, and its zeroed ranges.
     struct At(u64, Vec<(u64, u64)>);
 
-    impl Data for At {
+    impl RequestMemory for At {
         fn vectors(&mut self, from: u64, len: u64) -> io::Result<Vec<Vector>> {
             let iov_base = std::ptr::without_provenance_mut((self.0 + from) as usize);
             Ok(vec![Vector(libc::iovec { iov_base, iov_len: len as usize })])

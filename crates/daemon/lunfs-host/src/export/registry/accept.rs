@@ -83,6 +83,7 @@ fn serve(
             // The replay of its redo log is repeated when it reconnects.
             Err(e) if e.kind == Kind::NoSpace => return file.note_no_space(&e),
             Err(e) => {
+                client.0.is_turned_away.set(true);
                 let label = client.0.label();
                 return tracing::error!(event = "export", "{label}: a client was refused: {e}");
             }
@@ -113,6 +114,7 @@ async fn admit_and_serve(
             Protocol::VhostUserBlk => Attachment::Guest,
         };
         file.enter(peer, attachment).await?;
+        export.is_turned_away.set(false);
         let served = match attachment {
             Attachment::Client => nbd::serve(stream, Rc::clone(file), ended).await,
             Attachment::Guest => {

@@ -16,7 +16,7 @@ use tokio::task;
 use tokio::time::timeout;
 
 use super::{Export, ExportOptions, ExportSelector, Exports, Protocol, SavedExport, SavedList};
-use crate::export::machine::client_of;
+use crate::export::machine::{client_of, is_alive};
 
 /// How long a managed export lasts without a client.
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(120);
@@ -29,6 +29,11 @@ impl SavedExport {
 }
 
 impl Export {
+    /// Whether the VM of a managed socket runs, but is not admitted.
+    pub(super) fn has_waiting_guest(&self) -> bool {
+        self.is_turned_away.get() && self.guest.get().as_ref().is_some_and(is_alive)
+    }
+
     pub(super) fn needs_huge_pages(&self) -> bool {
         self.saved.is_managed_socket()
             && self.clients.get() > 0

@@ -112,6 +112,7 @@ impl Export {
             Some(Admission::Waits) => State::GuestWaits,
             Some(Admission::Refused) => State::GuestRefused,
             _ if file.has_refused_client() => State::GuestRefused,
+            _ if self.has_waiting_guest() => State::GuestWaits,
             _ if file.has_lost_snapshot().await? => State::SnapshotDeleted,
             _ if self.complete_locks(&file.volume).await?.is_some() => State::AwaitsReader,
             _ if file.refuses_writes() && !self.read_only => State::WriteProtected,
