@@ -10,6 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use lunfs_client::failure::refusal;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
 use lunfs_vm::Preferred;
@@ -40,15 +41,16 @@ pub struct Xml {
     #[arg(long)]
     start: bool,
     /// With --start: the user of the domain's QEMU, if that is not the one in libvirt's settings
-    #[arg(long, value_name = "USER", requires = "start", value_parser = user)]
-    owner: Option<u32>,
+    #[arg(long, value_name = "USER", requires = "start")]
+    owner: Option<String>,
     /// Switch back to the files on the mount
     #[arg(long, conflicts_with = "start")]
     undo: bool,
 }
 
-fn user(name: &str) -> Result<u32, &'static str> {
-    name.parse().ok().or_else(|| users::id_of(name)).ok_or("there is no such user")
+fn user_id(name: &str) -> Result<u32> {
+    let id = name.parse().ok().or_else(|| users::id_of(name));
+    id.ok_or_else(|| refusal!(Invalid, "there is no user {name}"))
 }
 
 /// How a domain reaches a disk.
@@ -133,7 +135,8 @@ pub fn xml(options: &Xml) -> Result<ExitCode> {
         new = exports::with_attachment(&new, attachment.into())?;
     }
     if options.start {
-        exports::start(&new, Start { user: options.owner, is_incoming: false })?;
+        let user = options.owner.as_deref().map(user_id).transpose()?;
+        exports::start(&new, Start { user, is_incoming: false })?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
     }
