@@ -5,7 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`control`], [`failure`] | mounts and their sockets; the kind of an error, for scripts |
-//! | [`local_files`], [`process`] | the small files and the processes of this machine |
+//! | [`local_files`], [`process`], [`accounts`] | this machine's small files, processes and users |
 //! | [`fstab`] | the volumes that are mounted at boot |
 //! | [`runtime`], [`wait`], [`long_waits`] | signals; the bounded wait; saying what takes long |
 //! | [`location`], [`volume`], [`force`] | what an argument names; changing or ending a mount |
@@ -17,6 +17,7 @@
 // The print macros panic on a closed pipe and do not escape names. Use `lunfs_terminal::out`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod accounts;
 pub mod background;
 pub mod control;
 pub mod disk;

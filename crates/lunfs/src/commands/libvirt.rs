@@ -10,7 +10,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use lunfs_client::failure::refusal;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
 use lunfs_vm::Preferred;
@@ -46,11 +45,6 @@ pub struct Xml {
     /// Switch back to the files on the mount
     #[arg(long, conflicts_with = "start")]
     undo: bool,
-}
-
-fn user_id(name: &str) -> Result<u32> {
-    let id = name.parse().ok().or_else(|| users::id_of(name));
-    id.ok_or_else(|| refusal!(Invalid, "there is no user {name}"))
 }
 
 /// How a domain reaches a disk.
@@ -135,7 +129,7 @@ pub fn xml(options: &Xml) -> Result<ExitCode> {
         new = exports::with_attachment(&new, attachment.into())?;
     }
     if options.start {
-        let user = options.owner.as_deref().map(user_id).transpose()?;
+        let user = options.owner.as_deref().map(users::id_of).transpose()?;
         exports::start(&new, Start { user, is_incoming: false })?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");

@@ -1,10 +1,10 @@
 //! The users as which libvirt runs the programs of a domain. `None` stands for root.
 
 use anyhow::Result;
+use lunfs_client::accounts::Account;
 use lunfs_client::local_files::read_note;
 
 use super::xml::{Xml, child};
-use crate::command;
 
 const SETTINGS: &str = "/etc/libvirt/qemu.conf";
 /// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
@@ -13,11 +13,8 @@ const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
 const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
 
 /// The ID of a user, as libvirt names one.
-pub fn id_of(user: &str) -> Option<u32> {
-    match user.strip_prefix('+') {
-        Some(id) => id.parse().ok(),
-        None => command::run(&["id", "-u", user]).ok()?.trim().parse().ok(),
-    }
+pub fn id_of(user: &str) -> Result<u32> {
+    Account::User.id(user.strip_prefix('+').unwrap_or(user))
 }
 
 /// The last value of a key in libvirt's settings.
@@ -29,7 +26,10 @@ fn setting<'s>(settings: &'s str, key: &str) -> Option<&'s str> {
 
 fn configured(key: &str, defaults: [&str; 2]) -> Result<Option<u32>> {
     let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    Ok(setting(&settings, key).map_or_else(|| defaults.into_iter().find_map(id_of), id_of))
+    match setting(&settings, key) {
+        Some(user) => id_of(user).map(Some),
+        None => defaults.iter().find_map(|user| Account::User.find(user).transpose()).transpose(),
+    }
 }
 
 /// The user of swtpm.
@@ -44,7 +44,7 @@ pub(super) fn of_qemu(xml: &Xml<'_>) -> Result<Option<u32>> {
             && (part.attribute("type"), part.attribute("model")) == (Some("static"), Some("dac"))
     });
     match labels.find_map(|label| child(label, "label")?.text()?.split(':').next()) {
-        Some(user) => Ok(id_of(user.trim())),
+        Some(user) => id_of(user.trim()).map(Some),
         None => configured("user", QEMU_USERS),
     }
 }
@@ -60,5 +60,7 @@ mod tests {
         let label = "<seclabel type='static' model='dac'><label>+7:+8</label></seclabel>";
         let xml = format!("<domain>{label}</domain>");
         assert_eq!(of_qemu(&Xml::parse(&xml).unwrap()).unwrap(), Some(7));
+        let xml = xml.replace("+7", "no such user");
+        assert!(of_qemu(&Xml::parse(&xml).unwrap()).is_err(), "root is no substitute");
     }
 }

@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
-use lunfs_client::failure::{refusal, refuse, require};
+use lunfs_client::accounts::Account;
+use lunfs_client::failure::{refuse, require};
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -34,8 +34,8 @@ impl Access {
     /// Looks the names up.
     pub fn resolve(&self) -> Result<Resolved> {
         Ok(Resolved {
-            uid: self.owner.as_deref().map(|name| id("passwd", "user", name)).transpose()?,
-            gid: self.group.as_deref().map(|name| id("group", "group", name)).transpose()?,
+            uid: self.owner.as_deref().map(|name| Account::User.id(name)).transpose()?,
+            gid: self.group.as_deref().map(|name| Account::Group.id(name)).transpose()?,
             mode: self.mode.or(self.group.as_ref().map(|_| 0o660)),
         })
     }
@@ -57,20 +57,6 @@ impl Resolved {
         );
         Ok(())
     }
-}
-
-/// Asks getent(1), which also knows the users of directory services.
-fn id(database: &str, what: &str, name: &str) -> Result<u32> {
-    // To chown(2), the largest number means "unchanged".
-    if let Some(number) = name.parse().ok().filter(|number| *number != u32::MAX) {
-        return Ok(number);
-    }
-    let mut getent = Command::new("getent");
-    let found = getent.args(["--", database, name]).stdin(Stdio::null()).output();
-    let found = found.with_context(|| format!("cannot run getent; give the {what} as a number"))?;
-    let line = String::from_utf8_lossy(&found.stdout);
-    let number = line.split(':').nth(2).and_then(|number| number.parse().ok());
-    number.ok_or_else(|| refusal!(Invalid, "there is no {what} {name:?}; nothing was done"))
 }
 
 fn mode(text: &str) -> Result<u32> {
