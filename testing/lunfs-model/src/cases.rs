@@ -5,6 +5,7 @@ use std::time::Instant;
 use crate::anchors::{self, Anchoring};
 use crate::explore::{Finding, Goals, Report, goals, safety};
 use crate::file_move::{self, FileMove};
+use crate::flush_log::{self, FlushLog};
 use crate::guard::{self, Guarded};
 use crate::hosts::Fence::{LivenessLock, Reservation};
 use crate::hosts::{self, Granularity, Hosts};
@@ -63,6 +64,8 @@ pub enum Protocol {
     Anchors(Anchoring),
     /// The replay of a redo log.
     Redo(Redo),
+    /// The flush log of a disk.
+    FlushLog(FlushLog),
     /// First writes to lent blocks.
     Lending(Lending),
     /// Checks that single and merged steps reach the same states.
@@ -102,6 +105,7 @@ impl Case {
             Protocol::FileMove(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
+            Protocol::FlushLog(model) => safety_and_goals(model),
             Protocol::Lending(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
@@ -186,6 +190,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(tokens::cases());
     cases.extend(anchors::cases());
     cases.extend(redo::cases());
+    cases.extend(flush_log::cases());
     cases.extend(lending::cases());
     cases.extend(rejoin::cases());
     cases

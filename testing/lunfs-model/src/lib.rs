@@ -15,6 +15,7 @@
 //! | `file_move` | the move of a plain file within a pool |
 //! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
+//! | `flush_log` | records that spare a flush its commit |
 //! | `rejoin` | a fenced host that mounts again by itself, and orders that keep it out |
 //! | `tokens` | the hand-over between VMs without image locks |
 //! | `anchors` | exports that write a disk without its lock |
@@ -29,6 +30,7 @@ pub mod anchors;
 pub mod cases;
 pub mod explore;
 pub mod file_move;
+pub mod flush_log;
 pub mod guard;
 pub mod hosts;
 pub mod identification;
