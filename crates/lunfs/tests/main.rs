@@ -15,6 +15,7 @@ mod exports;
 mod fence_and_tune;
 mod file_exports;
 mod files;
+mod flush_logs;
 mod fullness;
 mod gate;
 mod growth;

@@ -40,8 +40,9 @@ fn a_volume_is_upgraded_while_two_hosts_use_it() {
     }
 
     assert!(run_ok(&fixture, &["upgrade", "a"]).contains("cannot be undone"));
-    let is_known =
-        || json(&fixture, &["info", "b"])["features"] == json!(["subextents", "anchors"]);
+    let is_known = || {
+        json(&fixture, &["info", "b"])["features"] == json!(["subextents", "anchors", "flush_logs"])
+    };
     wait_until("b has noticed", is_known);
     assert_eq!(json(&fixture, &["upgrade", "volume.img"])["changed"], false);
     wait_until("the metric", || metric(" 0"));
@@ -62,5 +63,5 @@ fn an_unmounted_volume_is_upgraded_once_and_stays_so() {
     run_ok(&fixture, &["resignature", "volume.img"]);
     run_ok(&fixture, &["check", "--repair", "volume.img"]);
     let info = json(&fixture, &["info", "volume.img"]);
-    assert_eq!(info["features"], json!(["identity", "subextents", "anchors"]));
+    assert_eq!(info["features"], json!(["identity", "subextents", "anchors", "flush_logs"]));
 }

@@ -196,6 +196,19 @@ pub fn record_seeds() -> Vec<Vec<u8>> {
     golden!("journal_record")
 }
 
+pub fn flush_record(input: &[u8]) {
+    let bytes = prepared(input, BLOCK, kind::FLUSH_RECORD, AT.0);
+    if let Ok(value) = lunfs_format::FlushRecord::decode(&bytes, VOLUME, AT) {
+        assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
+        let log = lunfs_format::FlushLog { at: AT, blocks: 1, start: value.position };
+        assert!(log.scan(&bytes, VOLUME, value.layer).writes.is_empty(), "it has no data");
+    }
+}
+
+pub fn flush_record_seeds() -> Vec<Vec<u8>> {
+    golden!("flush_record")
+}
+
 pub fn map_entry(input: &[u8]) {
     if let Ok(value) = MapEntry::decode(input) {
         // The length of an absent run is not kept.

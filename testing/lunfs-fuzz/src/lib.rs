@@ -45,7 +45,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 32] = [
+pub const TARGETS: [Target; 33] = [
     Target { name: "header", run: decode::header, seeds: decode::header_seeds },
     Target { name: "superblock", run: decode::superblock, seeds: decode::superblock_seeds },
     Target { name: "heartbeat", run: decode::heartbeat, seeds: decode::heartbeat_seeds },
@@ -62,6 +62,7 @@ pub const TARGETS: [Target; 32] = [
     Target { name: "node", run: decode::node, seeds: decode::node_seeds },
     Target { name: "journal_header", run: decode::journal_header, seeds: decode::tail_seeds },
     Target { name: "journal_record", run: decode::journal_record, seeds: decode::record_seeds },
+    Target { name: "flush_record", run: decode::flush_record, seeds: decode::flush_record_seeds },
     Target { name: "map_entry", run: decode::map_entry, seeds: decode::map_entry_seeds },
     Target { name: "entry_value", run: decode::entry_value, seeds: decode::entry_value_seeds },
     Target { name: "range_lock", run: decode::range_lock, seeds: decode::range_lock_seeds },

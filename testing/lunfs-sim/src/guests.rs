@@ -34,10 +34,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use lunfs_core::export::machine::Client;
 use lunfs_core::export::{Attachment, HandleTable, Origin, Position, Rings};
-use lunfs_core::{FileId, FileKind, Progress, Result, SetAttr, Volume};
+use lunfs_core::{FileId, FileKind, FlushLogLimits, Progress, Result, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
 use crate::executor::Owner;
@@ -73,6 +74,7 @@ pub struct GuestOptions {
     aim: Option<Aim>,
     /// The first file is a disk that is anchored most of the time.
     anchors: bool,
+    flush_logs: FlushLogLimits,
 }
 
 impl GuestOptions {
@@ -97,9 +99,18 @@ impl GuestOptions {
                 32..42 => Some(Aim::TrimBesideWrite),
                 42..50 => Some(Aim::OverlappingWrites),
                 50..60 => Some(Aim::LateAnchoredWrite),
+                60..78 => Some(Aim::FlushLog),
                 _ => None,
             },
             anchors: false,
+            flush_logs: {
+                let rng = SeededRng::stream(seed, "flush logs");
+                FlushLogLimits {
+                    blocks: *rng.pick(&[0, 6, 16, 16, 64]),
+                    commits: *rng.pick(&[1, 1, 3]),
+                    idle: Duration::from_millis(*rng.pick(&[300, 10_000])),
+                }
+            },
         };
         let (rivals, neighbours) = match drawn.aim {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
@@ -112,6 +123,22 @@ impl GuestOptions {
             Some(Aim::FlushBesideRecord) => {
                 let (think, deaths) = (MILLISECOND / 2, drawn.deaths / 10);
                 return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };
+            }
+            Some(Aim::FlushLog) => {
+                let blocks = *rng.pick(&[6, 12, 40]);
+                let flush_logs = FlushLogLimits { blocks, commits: 1, ..drawn.flush_logs };
+                let think = rng.pick(&[1, 4, 20]) * MILLISECOND / 4;
+                let neighbours = rng.pick(&[None, None, Some(100 * MILLISECOND)]).to_owned();
+                let calm = GuestOptions { rivals: 0, deaths: 100, failed_allocations: 0, ..drawn };
+                let segment_len = 512 << 10;
+                return GuestOptions {
+                    flushes: 30,
+                    think,
+                    neighbours,
+                    flush_logs,
+                    segment_len,
+                    ..calm
+                };
             }
             None => return GuestOptions { anchors: rng.percent(25), ..drawn },
         };
@@ -316,7 +343,11 @@ impl Disk {
 /// Creates the exported files; most are disks.
 pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
     let Some(options) = world.guests.options.get() else { return Ok(()) };
-    let disk_share = if options.needs_machines() { 10 } else { 75 };
+    let disk_share = match options.aim {
+        Some(Aim::FlushLog) => 100,
+        _ if options.needs_machines() => 10,
+        _ => 75,
+    };
     for number in 0..options.files {
         let (root, name, new) = (volume.root(), format!("vm{number}"), new_file(FileKind::File));
         let (is_disk, has_sharers) = (world.rng.percent(disk_share), world.rng.percent(20));

@@ -141,6 +141,8 @@ stats! {
     guest_overwrites,
     /// Flushes of guests that did.
     guest_flushes_direct,
+    /// Records of flush logs that guest threads sent.
+    guest_records,
     /// Writes that a guest thread put in the redo log and on the LUN.
     guest_writes_logged,
     /// Writes of guests that the core thread executed.

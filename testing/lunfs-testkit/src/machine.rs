@@ -203,6 +203,12 @@ impl LogFile for OneThreadLog {
         self.0.change(|contents| contents.overwrite(at + first.len() as u64, second));
     }
 
+    fn copy(&self, at: u64, bytes: &mut [u8]) {
+        // A daemon that is dying has not filled it, and sends nothing either.
+        let contents = self.0.contents.bytes.borrow();
+        contents.iter().skip(at as usize).zip(bytes).for_each(|(from, to)| *to = *from);
+    }
+
     fn publish(&self, at: u64, word: u64) {
         self.0.change(|contents| contents.overwrite(at, &word.to_le_bytes()));
         self.0.daemon.has_published();

@@ -95,7 +95,8 @@ impl Core {
         });
         let known = known.collect();
         self.guest.cache.insert(&self.budget, known);
-        let terms = WriteTerms { range: 0..SIZE, log: Some(Arc::clone(&self.log)), may_log: true };
+        let log = Some(Arc::clone(&self.log));
+        let terms = WriteTerms { range: 0..SIZE, log, may_log: true, may_flush: true };
         let layout = Layout {
             is_log: false,
             size: SIZE,

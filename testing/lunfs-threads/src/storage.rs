@@ -176,6 +176,10 @@ impl LogFile for Storage {
         self.change(|state| state.log[at as usize..][..bytes.len()].copy_from_slice(bytes));
     }
 
+    fn copy(&self, at: u64, bytes: &mut [u8]) {
+        bytes.copy_from_slice(&self.state().log[at as usize..][..bytes.len()]);
+    }
+
     fn publish(&self, at: u64, word: u64) {
         self.fill(at, &word.to_le_bytes());
     }

@@ -66,7 +66,7 @@ const HOST: Layers = &[
 
 const CLIENT: Layers = &[
     &["control", "failure"],
-    &["local_files", "process"],
+    &["local_files", "process", "accounts"],
     &["fstab"],
     &["runtime", "wait", "long_waits"],
     &["location", "volume", "force"],

@@ -121,6 +121,7 @@ fn of_older_daemon(mount: &Mount) -> lunfs_sys::Result<Status> {
         available: bytes(state.blocks_available.unwrap_or(free)),
         fullness: state.fullness.unwrap_or_default(),
         freeing: None,
+        flush_logs: None,
         lags_behind: Vec::new(),
     });
     Ok(Status {

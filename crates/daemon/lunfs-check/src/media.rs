@@ -7,14 +7,16 @@ use lunfs_core::journal::headers::JournalLocation;
 use lunfs_core::offline::{IN_REPAIR, repair_mark};
 use lunfs_core::{Error, Kind, Result};
 use lunfs_format::{
-    BLOCK, BlockNo, DecodeError, Geometry, HEARTBEAT_START, Lock, LockMode, SUPERBLOCK_COPIES,
-    Superblock, VolumeId, peek_header, stored_checksum,
+    BLOCK, BlockNo, DecodeError, FlushLog, Geometry, HEARTBEAT_START, Lock, LockMode,
+    SUPERBLOCK_COPIES, Superblock, VolumeId, peek_header, stored_checksum,
 };
 
 use super::suspects::{Basis, Suspects};
 
 /// Concurrent reads.
 pub(super) const PARALLEL: usize = 32;
+/// The blocks of one read of a flush log.
+const FLUSH_LOG_READ: usize = 256;
 /// Attempts of one read.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -108,6 +110,18 @@ impl<'d> Media<'d> {
     /// Reads whole blocks.
     pub async fn blocks(&self, at: BlockNo, count: usize) -> Result<Vec<u8>> {
         self.bytes(at.offset(), count * BLOCK).await
+    }
+
+    /// Reads a flush log from its start on.
+    pub async fn flush_log(&self, log: FlushLog) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for (at, len) in log.runs_from_start() {
+            for from in (0..len).step_by(FLUSH_LOG_READ) {
+                let count = FLUSH_LOG_READ.min((len - from) as usize);
+                bytes.extend(self.blocks(at.plus(from), count).await?);
+            }
+        }
+        Ok(bytes)
     }
 
     /// Reads bytes of the volume.

@@ -15,6 +15,8 @@ pub(super) enum Purpose {
     Contents,
     /// A run on an orphan list.
     FreedRun,
+    /// The flush log of a top.
+    FlushLog,
 }
 
 impl Purpose {
@@ -25,6 +27,7 @@ impl Purpose {
             Purpose::Node => "a tree node",
             Purpose::Contents => "contents",
             Purpose::FreedRun => "a freed run",
+            Purpose::FlushLog => "a flush log",
         }
     }
 }

@@ -33,7 +33,7 @@ pub fn check<'a>(lun: &'a dyn Lun, options: &'a Options<'a>) -> Boxed<'a, Result
             suspects.error(INIT_LIMIT_LOCK, Basis::Locks(vec![INIT_LIMIT_LOCK]), what);
         }
         let counted = space::count(&media, &groups);
-        let mut walk = Walk::new(&media, &groups);
+        let mut walk = Walk::new(&media, &groups, &before);
         walk.run(|blocks| {
             if let Some(progress) = options.progress {
                 progress(blocks.min(counted.allocated), counted.allocated);

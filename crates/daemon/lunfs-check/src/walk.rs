@@ -14,6 +14,7 @@ use super::layers::Layers;
 use super::media::{Media, PARALLEL};
 use super::references::{Purpose, Reference, References, blocks};
 use super::rules;
+use super::slots::Slots;
 use super::suspects::{Basis, Suspects};
 
 /// Maximum number of path components shown.
@@ -63,6 +64,7 @@ pub(super) struct Tally {
 pub(super) struct Walk<'a, 'd> {
     pub media: &'a Media<'d>,
     pub groups: &'a Groups,
+    pub slots: &'a Slots,
     /// Provisional findings.
     pub suspects: Suspects,
     pub objects: BTreeMap<BlockNo, Object>,
@@ -83,10 +85,11 @@ pub(super) struct Walk<'a, 'd> {
 
 impl<'a, 'd> Walk<'a, 'd> {
     /// Creates an empty walk.
-    pub fn new(media: &'a Media<'d>, groups: &'a Groups) -> Walk<'a, 'd> {
+    pub fn new(media: &'a Media<'d>, groups: &'a Groups, slots: &'a Slots) -> Walk<'a, 'd> {
         Walk {
             media,
             groups,
+            slots,
             suspects: Suspects::default(),
             objects: BTreeMap::new(),
             locks: groups.locks.clone(),
@@ -245,7 +248,9 @@ impl<'a, 'd> Walk<'a, 'd> {
     fn basis_of(&self, reference: &Reference) -> Option<BlockNo> {
         match reference.purpose {
             Purpose::Inode => lock_of(&self.objects.get(&reference.owner)?.origin),
-            Purpose::Node | Purpose::Contents | Purpose::FreedRun => Some(reference.owner),
+            Purpose::Node | Purpose::Contents | Purpose::FreedRun | Purpose::FlushLog => {
+                Some(reference.owner)
+            }
         }
     }
 

@@ -82,6 +82,12 @@ counters! {
     commits,
     /// Images in those records.
     images_logged,
+    /// Flush logs that disks were given.
+    flush_logs_opened,
+    /// Flushes of guests that such a log has spared a commit.
+    flushes_by_record,
+    /// Writes that were replayed from the flush logs of dead hosts.
+    flush_log_writes_replayed,
     /// Transactions that exceeded their journal reservation: must stay zero.
     transactions_too_large,
     /// Times the journal's tail moved.

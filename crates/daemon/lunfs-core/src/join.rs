@@ -250,7 +250,7 @@ impl Volume {
         }
         self.members.has_journal.set(true);
         self.members.recover_foreign_hosts(&dead).await?;
-        self.members.progress.set(1);
+        self.members.progress.set(lunfs_format::Heartbeat::FIRST_PROGRESS);
         self.members.announce(Intent { state: HeartbeatState::Live, journal: Some(group) }).await?;
         Ok(true)
     }

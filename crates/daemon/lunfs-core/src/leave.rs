@@ -38,6 +38,7 @@ impl Volume {
             // while the slot is being freed.
             let _writing_back = self.writing_back.lock().await;
             let written = self.inodes.write_back_with_space().await;
+            let written = written.and(self.inodes.close_flush_logs().await);
             // Only after the write-back, which may have to recover the holder of a lock.
             let _recovering = self.members.recovering.lock().await;
             // Equivalent mutation (before the statement above): the last flush follows a replay.

@@ -73,13 +73,14 @@ pub use file::vms::VmProcess;
 pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};
 pub use grow::{ensure_may_grow, grow_unmounted};
 pub use inode::Inodes;
+pub use inode::flush_log::FlushLogLimits;
 pub use inode::page_cache::{CHANGING, PageCache};
 pub use inode::state::WriteBackLimits;
 pub use interrupt::{Interrupt, Progress};
 pub use join::read_mountable_superblock;
 pub use lifecycle::yield_now;
 pub use lock::grant::{CACHE_TIME, KernelCache, Revocation};
-pub use log_buffer::{Entry as LogEntry, Space as LogSpace};
+pub use log_buffer::{Entry as LogEntry, FlushStep, RECORDED_MAX, RecordFlush, Space as LogSpace};
 pub use lunfs_format::Access;
 pub use map_cache::{CachedIo, FileIo, MapCache, Recall, Route, Segment};
 pub use membership::{

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! A guest thread has the LUN write from the space, so the log is its only buffer. `layout` has the
-//! bytes of the file, `flush` drops entries, and `export/redo_log` owns the header.
+//! bytes of the file, `flush` drops entries, `records` copies them to a flush log, and
+//! `export/redo_log` owns the header.
 //!
 //! Invariants:
 //! - An entry is published after its data, and before its change is acknowledged. A change that
@@ -15,12 +16,13 @@
 
 mod flush;
 pub(crate) mod layout;
+pub(crate) mod records;
 mod segments;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::{fmt, io};
@@ -30,6 +32,9 @@ use tokio::sync::Notify;
 pub use self::flush::Flush;
 use self::flush::Overtakers;
 use self::layout::{Descriptor, EntryKind, LogLayout};
+use self::records::Records;
+pub(crate) use self::records::{Cut, SentRecord};
+pub use self::records::{FlushStep, RECORDED_MAX, RecordFlush};
 use self::segments::{Segments, Slot};
 use crate::sync::{Mutex, MutexGuard};
 
@@ -51,7 +56,9 @@ pub trait LogFile: Any + Send + Sync {
     /// Writes to allocated memory that the caller alone uses. A daemon that dies meanwhile may
     /// leave any part of it.
     fn fill(&self, at: u64, bytes: &[u8]);
-    /// The same for an aligned word, atomically and after all earlier changes by this thread.
+    /// Reads memory that `fill` has written, and that nothing changes meanwhile.
+    fn copy(&self, at: u64, bytes: &mut [u8]);
+    /// Like `fill` for an aligned word, atomically and after all earlier changes by this thread.
     fn publish(&self, at: u64, word: u64);
     /// Sets the size.
     fn truncate(&self, len: u64) -> io::Result<()>;
@@ -80,11 +87,14 @@ struct State {
     next: u64,
     /// All entries before this one are durable, and the header says so.
     durable: u64,
-    in_flight: BTreeSet<u64>,
+    /// The bytes of each change in flight.
+    in_flight: BTreeMap<u64, Range<u64>>,
     overtakers: Overtakers,
     /// The latest entry for each chunk, and the latest that covers the whole file.
     chunks: BTreeMap<u64, u64>,
     whole_file: u64,
+    /// Set while the disk has a flush log.
+    records: Option<Records>,
 }
 
 /// Memory in a log for the data of one entry. It starts at a page.
@@ -103,6 +113,9 @@ pub struct Entry {
     /// The word that publishes it, and its offset.
     sealed: u64,
     descriptor_at: u64,
+    /// The position of its record.
+    record: Option<u64>,
+    is_published: bool,
 }
 
 fn chunks(at: u64, len: u64) -> RangeInclusive<u64> {
@@ -118,10 +131,11 @@ impl Default for LogBuffer {
             disarmed_at: 0,
             next: 1,
             durable: 1,
-            in_flight: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
             overtakers: Overtakers::default(),
             chunks: BTreeMap::new(),
             whole_file: 0,
+            records: None,
         };
         LogBuffer { state: Mutex::new(state), ended: Notify::new() }
     }
@@ -162,7 +176,8 @@ impl LogBuffer {
 
     pub(crate) fn detach(&self) {
         let mut state = self.lock();
-        (state.segments, state.is_armed) = (None, false);
+        state.disarm();
+        state.segments = None;
     }
 
     pub(crate) fn arm(&self) {
@@ -178,7 +193,8 @@ impl LogBuffer {
     /// Admits no further entry, and lets none in flight count. Returns the next sequence number.
     pub(crate) fn disarm(&self) -> u64 {
         let mut state = self.lock();
-        (state.is_armed, state.disarmed_at) = (false, state.next);
+        state.disarm();
+        state.disarmed_at = state.next;
         state.next
     }
 
@@ -205,19 +221,23 @@ impl LogBuffer {
     /// Whether a flush has covered every entry that may overlap a range.
     pub(crate) fn is_range_durable(&self, at: u64, len: u64) -> bool {
         let state = self.lock();
-        state.last_of(at, len) < state.durable
+        let is_unknown = state.records.as_ref().is_some_and(|records| records.is_closing);
+        state.last_of(at, len) < state.durable && !is_unknown
     }
 
     /// Whether the log has grown enough for a flush since the last `take_flush_request`.
     pub(crate) fn is_flush_due(&self) -> bool {
-        self.lock().segments.as_ref().is_some_and(|segments| segments.is_flush_due)
+        let state = self.lock();
+        state.segments.as_ref().is_some_and(|segments| segments.is_flush_due)
+            || state.records.as_ref().is_some_and(Records::is_half_full)
     }
 
     pub(crate) fn take_flush_request(&self) -> bool {
-        self.lock()
-            .segments
-            .as_mut()
-            .is_some_and(|segments| std::mem::take(&mut segments.is_flush_due))
+        let is_due = self.is_flush_due();
+        if let Some(segments) = self.lock().segments.as_mut().filter(|_| is_due) {
+            segments.is_flush_due = false;
+        }
+        is_due
     }
 
     /// Frees the memory that has not been used since the last call.
@@ -229,8 +249,13 @@ impl LogBuffer {
 }
 
 impl State {
+    fn disarm(&mut self) {
+        self.is_armed = false;
+        self.records.iter_mut().for_each(|records| records.is_closing = true);
+    }
+
     fn ended_before(&self) -> u64 {
-        self.in_flight.first().copied().unwrap_or(self.next)
+        self.in_flight.keys().next().copied().unwrap_or(self.next)
     }
 
     fn last_of(&self, at: u64, len: u64) -> u64 {
@@ -284,8 +309,10 @@ impl Space {
         let mut state = self.buffer.lock();
         let (sequence, is_armed) = (state.next, state.is_armed);
         state.segments_of(&self.file).filter(|_| is_armed)?.note_entry(&self.slot, sequence);
+        let range = at..at.saturating_add(len);
+        let record = state.record(&range, (kind == EntryKind::Write).then_some(self.slot.data_at));
         state.next += 1;
-        state.in_flight.insert(sequence);
+        state.in_flight.insert(sequence, range);
         state.index(sequence, at, len);
         let sealed = sequence ^ state.seal;
         drop(state); // Equivalent mutation (delete): the mutex is only held longer.
@@ -294,7 +321,7 @@ impl Space {
         // Its first word is still that of a durable entry, so a crash now leaves nothing to replay.
         Descriptor { kind, at, len, data_at }.write(&*self.file, descriptor_at);
         let (buffer, file) = (Arc::clone(&self.buffer), Arc::clone(&self.file));
-        Some(Entry { buffer, file, sequence, sealed, descriptor_at })
+        Some(Entry { buffer, file, sequence, sealed, descriptor_at, record, is_published: false })
     }
 }
 
@@ -308,23 +335,37 @@ impl Drop for Space {
 }
 
 impl Entry {
+    /// Keeps a flush from relying on its record if `overlaps` finds a write without an entry to the
+    /// same bytes. The LUN may execute that one later, and a replay would undo it.
+    pub(crate) fn check_rivals(&self, overlaps: impl FnOnce() -> bool) {
+        if self.record.is_some() && overlaps() {
+            self.buffer.require_commit();
+        }
+    }
+
     /// Ends a change that has succeeded. `false`: the entry may be discarded, so the change must
     /// be flushed before it is acknowledged.
     #[must_use]
-    pub fn publish(self) -> bool {
+    pub fn publish(mut self) -> bool {
+        self.is_published = true;
         self.file.publish(self.descriptor_at, self.sealed);
         let mut state = self.buffer.lock();
         if (state.durable..self.sequence).contains(&state.ended_before()) {
             state.overtakers.add(self.sequence, self.descriptor_at);
         }
+        self.record.into_iter().for_each(|position| state.note_published(position));
         self.sequence >= state.disarmed_at
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
+        if !self.is_published {
+            // R51: its record has data that the disk lacks.
+            self.buffer.require_commit();
+        }
         let was_in_flight = self.buffer.lock().in_flight.remove(&self.sequence);
-        assert!(was_in_flight, "each change ends once");
+        assert!(was_in_flight.is_some(), "each change ends once");
         self.buffer.ended.notify_waiters();
     }
 }

@@ -26,6 +26,7 @@
 //! |---|---|
 //! | `anchored` | that map, and the path of its requests |
 //! | `write` | the path of a write, and first writes |
+//! | `records` | the records of a flush log |
 //! | `region` | the cached runs |
 //! | `pool` | the free blocks that first writes take |
 //! | `recall` | the caches of a guard |
@@ -35,6 +36,7 @@
 mod anchored;
 pub(crate) mod pool;
 mod recall;
+mod records;
 mod region;
 #[cfg(test)]
 mod tests;
@@ -57,7 +59,7 @@ use self::write::LoggedWrite;
 pub(crate) use self::write::{ExtentChange, WriteTerms};
 use crate::budget::{Budget, Cache};
 use crate::env::Instant;
-use crate::log_buffer::LogBuffer;
+use crate::log_buffer::{LogBuffer, SentRecord};
 use crate::placement::{Layout, Streams};
 use crate::sync::{Mutex, MutexGuard};
 use crate::units::{REGION, extent_ranges};
@@ -121,6 +123,12 @@ pub struct FileIo {
     pub is_write: bool,
 }
 
+impl FileIo {
+    fn writes_to(&self, range: &Range<u64>) -> bool {
+        self.is_write && self.range.start < range.end && range.start < self.range.end
+    }
+}
+
 /// The known parts of a file's map. `DataPath::load_cache` loads it, always for the same file.
 #[derive(Debug, Default)]
 pub struct MapCache {
@@ -143,6 +151,8 @@ struct State {
     clean_until: Option<Instant>,
     /// The flushes before this time are followed by a commit of the file's times.
     times_due: Instant,
+    /// When a client last flushed.
+    last_flush: Option<Instant>,
     /// When the last write began, or was permitted.
     last_write: Instant,
     /// The logical block size of the LUN, and the size of the file.
@@ -218,6 +228,8 @@ pub struct CachedIo {
     pub until: Instant,
     access: FileIo,
     logged: Option<LoggedWrite>,
+    /// Set if it writes a record instead of bytes of the file.
+    record: Option<SentRecord>,
     cache: Arc<MapCache>,
 }
 
@@ -225,6 +237,8 @@ impl Drop for CachedIo {
     fn drop(&mut self) {
         // Equivalent mutation (delete): the entry of a failed write then ends a moment later.
         self.logged = None;
+        // R19: before the recall ends, after which the flush log may be closed.
+        self.record = None;
         let mut state = self.cache.lock();
         let index = state.in_flight.iter().position(|access| *access == self.access);
         state.in_flight.swap_remove(index.expect("it was listed when it began"));
@@ -297,7 +311,7 @@ impl MapCache {
     ) -> CachedIo {
         let access = FileIo { range, is_write: false };
         state.list(&access, &segments);
-        CachedIo { segments, until, access, logged: None, cache: Arc::clone(self) }
+        CachedIo { segments, until, access, logged: None, record: None, cache: Arc::clone(self) }
     }
 
     /// The segments of a range, if all of it is cached.
@@ -318,6 +332,7 @@ impl MapCache {
     /// Notes a client's flush. Returns whether `BlockFile::commit_times_later` must follow.
     pub fn note_flush(&self, now: Instant) -> bool {
         let mut state = self.lock();
+        state.last_flush = Some(now);
         let is_first = now >= state.times_due;
         if is_first {
             state.times_due = now + TIMES_DELAY;

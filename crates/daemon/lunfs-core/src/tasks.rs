@@ -348,7 +348,10 @@ impl Volume {
             // With its checkpoint held, the journal would fill with new times, and stop all guests.
             let written = match self.device.is_metadata_held() {
                 true => Ok(()),
-                false => self.inodes.write_back_periodically().await,
+                false => {
+                    let written = self.inodes.write_back_periodically().await;
+                    written.and(self.inodes.trim_flush_logs().await)
+                }
             };
             match &written {
                 Err(e) if e.kind == Kind::Stopped => return written,

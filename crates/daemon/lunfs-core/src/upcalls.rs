@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use lunfs_format::{BlockNo, Lock, Lvb, SlotNo};
 
+use crate::chain::Replayer;
 use crate::chain::effect::{Effect, Listings};
 use crate::error::{Kind, Result};
 use crate::file::LayerRefs;
@@ -66,6 +67,8 @@ impl LockCallbacks for Volume {
             // A crash needs no such entry: handles end with their host's incarnation.
             self.files.publish_opener(guard).await?;
             self.inodes.write_back(guard).await?;
+            // R53: the next holder would replay it over writes that have no record.
+            self.inodes.close_flush_log(guard).await?;
             // After a crash that follows the release, a replay would undo the next holder's writes.
             self.inodes.empty_redo_log_for_release(guard).await
         })
@@ -119,6 +122,12 @@ impl Listings for Volume {
                 None => Ok(()),
             }
         })
+    }
+}
+
+impl Replayer for Volume {
+    fn replay_flush_log(&self, disk: FileId) -> Boxed<'_, Result<()>> {
+        Box::pin(self.data.replay_flush_log(disk))
     }
 }
 

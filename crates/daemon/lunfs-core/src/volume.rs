@@ -83,7 +83,7 @@ impl Volume {
             let locks = Locks::new(&base, weak.clone());
             let store = Store::new(&base, &locks, weak.clone());
             let inodes = Inodes::new(&base, &locks, &store);
-            let chains = Chains::new(&base, &locks, &store, &inodes, weak.clone());
+            let chains = Chains::new(&base, &locks, &store, &inodes, weak.clone(), weak.clone());
             let data = DataPath::new(&base, &locks, &store, &inodes, &chains);
             let files = Files::new(&base, &locks, &store, &inodes, &chains, &data, weak.clone());
             let dirs = Directories::new(&base, &locks, &store, &inodes, &files);
@@ -213,6 +213,8 @@ impl Volume {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
             self.inodes.write_back_with_space().await?;
+            // R52: after a crash, an older record would undo a write that has none.
+            self.inodes.close_flush_logs().await?;
             self.inodes.flush_data(self.device.flushes_begun()).await?;
             self.store.journal().commit(&self.device).await
         })

@@ -26,6 +26,7 @@ mod edge_cases;
 mod exclusive_access;
 mod faults;
 mod first_writes;
+mod flush_logs;
 mod flushes;
 mod forged;
 mod free_space;

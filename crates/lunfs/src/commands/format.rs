@@ -107,9 +107,12 @@ enum Release {
     /// The same as 0.4
     #[value(name = "0.5", alias = "0.5.0")]
     V0_5,
-    /// With all features
+    /// Without `flush_logs`: a database commits more slowly after a snapshot
     #[value(name = "0.6", alias = "0.6.0")]
     V0_6,
+    /// With all features
+    #[value(name = "0.7", alias = "0.7.0")]
+    V0_7,
 }
 
 /// A new volume.
@@ -323,7 +326,8 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
             upgrade: match options.compat {
                 Some(Release::V0_3) => Upgrade::Original,
                 Some(Release::V0_4 | Release::V0_5) => Upgrade::Subextents,
-                Some(Release::V0_6) | None => Upgrade::Complete,
+                Some(Release::V0_6) => Upgrade::Anchors,
+                Some(Release::V0_7) | None => Upgrade::Complete,
             },
             label: options.label.clone(),
             timing: options

@@ -164,6 +164,7 @@ fn print_space(mount: &MountState, counters: Option<&Counters>) {
     line("available", mount.blocks_available.map(size));
     line("to root", mount.blocks_available_to_root.map(size));
     line("freeing", mount.blocks_freeing.map(size));
+    line("flush logs", mount.blocks_in_flush_logs.map(size));
     let unmaps =
         mount.unmap_unit.map(|unit| format!("freed space goes back, in pieces of {}", Size(unit)));
     line("unmap", unmaps.or_else(|| mount.unmap_refusal.clone()));

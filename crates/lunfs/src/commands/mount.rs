@@ -62,8 +62,9 @@ pub struct Options {
     /// Options as in mount(8): nosuid, nodev, noexec, ro, ...; `remount` changes an existing mount.
     /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty, copy and allow-unsafe-locking,
     /// for the flags below; nodiscard, with which only `lunfs trim` gives space back;
-    /// map-cache=SIZE, the memory for the maps of disks (256M); and rejoin=N, how often a fenced
-    /// host tries to mount again under systemd (5)
+    /// no-flush-logs, with which no disk gets a flush log; map-cache=SIZE, the memory for the maps
+    /// of disks (256M); and rejoin=N, how often a fenced host tries to mount again under systemd
+    /// (5)
     #[arg(short, long, value_name = "LIST")]
     options: Vec<String>,
     /// Name of this host on the volume [default: the hostname]

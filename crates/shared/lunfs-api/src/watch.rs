@@ -181,6 +181,8 @@ pub struct Space {
     pub fullness: Fullness,
     /// What this host has yet to free; `None` if unknown.
     pub freeing: Option<u64>,
+    /// The flush logs that this host writes; `None` for older daemons.
+    pub flush_logs: Option<u64>,
     /// The hosts whose changes take long to show, since they announce none.
     pub lags_behind: Vec<String>,
 }

@@ -46,6 +46,8 @@ pub mod kind {
     pub const BOARD_ENTRY: u16 = 11;
     /// A block of the space summary.
     pub const SPACE_SUMMARY: u16 = 12;
+    /// The head of a record in a flush log.
+    pub const FLUSH_RECORD: u16 = 13;
 }
 
 raw! {

@@ -24,6 +24,8 @@ const IO_CLEAN: u16 = 4;
 const SEALED: u16 = 8;
 /// Versions up to 0.5.0 refuse this one. It occurs only together with `SEALED`.
 const SEALED_FOR_ANCHORS: u16 = 16;
+/// Versions up to 0.6.0 refuse this one. It occurs only together with both.
+const SEALED_FOR_FLUSH_LOGS: u16 = 32;
 /// A bit of `fence_progress`: the only field that all older versions accept with any value, keep
 /// when they claim a slot, and zero when they free or take one.
 const KNOWS_SUBEXTENTS: u64 = 1 << 63;
@@ -133,6 +135,7 @@ fn seal_flag(feature: Feature) -> u16 {
     match feature {
         Feature::Subextents => SEALED,
         Feature::Anchors => SEALED_FOR_ANCHORS,
+        Feature::FlushLogs => SEALED_FOR_FLUSH_LOGS,
     }
 }
 
@@ -201,6 +204,9 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
+    /// The first `progress` of a live host from 0.7.0 on. Older ones count from 1.
+    pub const FIRST_PROGRESS: u64 = 1 << 62;
+
     /// The heartbeat sector of a free slot.
     pub fn free(slot: SlotNo, incarnation: Incarnation, nonce: u64) -> Heartbeat {
         Heartbeat {
@@ -262,6 +268,7 @@ impl Heartbeat {
         match feature {
             Feature::Subextents => self.knows_subextents,
             Feature::Anchors => self.notes_changes() && self.run[6..10] == KNOWS_ANCHORS,
+            Feature::FlushLogs => self.manages_sockets() && self.progress >= Self::FIRST_PROGRESS,
         }
     }
 
@@ -425,6 +432,7 @@ mod tests {
             ("state", 6),
             ("flags", 16),
             ("flags", 32),
+            ("flags", 64),
             ("slot", 8),
             ("claimer_slot", 1),
             ("claimer_incarnation", 1),
@@ -457,7 +465,7 @@ mod tests {
 
     #[test]
     fn every_flag_round_trips() {
-        for bits in 0..48 {
+        for bits in 0..64 {
             let heartbeat = Heartbeat {
                 has_parent: bits & 1 != 0,
                 program_only: bits & 2 != 0,

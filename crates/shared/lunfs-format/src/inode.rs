@@ -8,6 +8,7 @@ use zerocopy::little_endian::{I64, U16, U32, U64};
 use crate::EXTENT_BLOCKS;
 use crate::content::{Content, FORM_BYTES, Tree};
 use crate::error::{DecodeError, assert_valid, require};
+use crate::flush_log::FlushLog;
 use crate::header::{
     HeaderFields, RawHeader, Structure, decode_raw, encode_with, kind, require_zero,
 };
@@ -187,6 +188,7 @@ impl Inode {
         let parent = LayerRef::of(raw.parent, raw.parent_birth);
         let top = LayerRef::of(raw.top, raw.top_birth);
         let filled = (raw.flags.get() & FLAG_INCOMPLETE != 0).then_some(raw.rdev.get());
+        let flush_log = raw.flush_log().filter(|_| is_layer);
         let inode = Inode {
             version: raw.header.version(),
             owner: raw.header.owner(),
@@ -195,7 +197,7 @@ impl Inode {
             uid: raw.uid.get(),
             gid: raw.gid.get(),
             nlink: raw.nlink.get(),
-            rdev: if filled.is_some() { 0 } else { raw.rdev.get() },
+            rdev: if filled.is_some() || flush_log.is_some() { 0 } else { raw.rdev.get() },
             size: raw.size.get(),
             blocks: raw.blocks.get(),
             atime: raw.atime.into(),
@@ -205,7 +207,7 @@ impl Inode {
             parent: BlockNo(if is_layer { 0 } else { raw.parent.get() }),
             parent_birth: if is_layer { 0 } else { raw.parent_birth.get() },
             top: top.filter(|_| !is_layer),
-            user: raw.user(),
+            user: raw.user().filter(|_| !is_layer),
             layer: Layer {
                 frozen: raw.flags.get() & FLAG_FROZEN != 0,
                 below: parent.filter(|_| is_layer),
@@ -217,13 +219,14 @@ impl Inode {
                 depth: raw.depth.get(),
                 disk: top.filter(|_| is_layer),
                 filled,
+                flush_log,
             },
             content: Content::decode(raw.content_form.get(), content)?,
             xattrs: Tree::decode("xattr_form", "xattr_len", raw.xattr_form.get(), xattrs)?,
         };
         require(raw.flags.get() & !(FLAG_FROZEN | FLAG_INCOMPLETE) == 0, "flags", raw.flags)?;
         require(top.is_some() || raw.top_birth.get() == 0, "top_birth", raw.top_birth)?;
-        require(inode.user.is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
+        require(raw.user().is_some() || raw.user_slot.get() == 0, "user_slot", raw.user_slot)?;
         let is_base_layer = is_layer && parent.is_none();
         require(!is_base_layer || raw.parent_birth.get() == 0, "parent_birth", raw.parent_birth)?;
         inode.check()?;
@@ -268,6 +271,11 @@ impl Inode {
             if let Some(user) = self.user {
                 raw.user_slot = user.slot.0.into();
                 raw.user_incarnation = user.incarnation.0.into();
+            }
+            if let Some(log) = self.layer.flush_log {
+                raw.rdev = log.start.into();
+                raw.user_slot = log.blocks.into();
+                raw.user_incarnation = log.at.0.into();
             }
             raw.visible = self.layer.visible.into();
             raw.children = self.layer.children.into();
@@ -329,6 +337,11 @@ impl Inode {
                 filled,
             )?;
         }
+        if let Some(log) = layer.flush_log {
+            let is_top = self.kind == FileKind::Layer && !layer.frozen;
+            require(is_top, "user_incarnation", log.at.0)?;
+            log.check()?;
+        }
         require(layer.visible <= SIZE_MAX, "visible", layer.visible)?;
         let births = layer.children_births;
         require(layer.children > 0 || births == 0, "children_births", births)?;
@@ -342,6 +355,12 @@ impl RawInode {
         let incarnation = Incarnation(self.user_incarnation.get());
         let slot = SlotNo(self.user_slot.get());
         (incarnation.0 != 0).then_some(Holder { slot, incarnation })
+    }
+
+    /// A layer has no user, and keeps its flush log in those fields.
+    fn flush_log(&self) -> Option<FlushLog> {
+        let at = BlockNo(self.user_incarnation.get());
+        (at.0 != 0).then_some(FlushLog { at, blocks: self.user_slot.get(), start: self.rdev.get() })
     }
 }
 
@@ -445,7 +464,7 @@ mod tests {
 
     codec_tests! {
         LAYOUT, samples::directory(), samples::symlink(), mapped(), device(), samples::disk(),
-            samples::layer(), incomplete();
+            samples::layer(), incomplete(), samples::top_with_flush_log();
         encode: |inode: &Inode, volume, at| inode.encode(volume, BlockNo(at)),
         decode: |bytes: &[u8], volume, at| Inode::decode(bytes, volume, BlockNo(at)),
     }

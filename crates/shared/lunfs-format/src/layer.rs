@@ -6,6 +6,7 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::{I64, U32, U64};
 
 use crate::error::{DecodeError, assert_valid, require};
+use crate::flush_log::FlushLog;
 use crate::schema::raw;
 use crate::units::{BlockNo, SIZE_MAX, Timestamp};
 
@@ -67,6 +68,8 @@ pub struct Layer {
     pub disk: Option<LayerRef>,
     /// Set while the layer is incomplete: an extent from this one on that has no entry is absent.
     pub filled: Option<u64>,
+    /// Only a layer that is not frozen may have one. `blocks` of its inode does not count it.
+    pub flush_log: Option<FlushLog>,
 }
 
 impl Layer {

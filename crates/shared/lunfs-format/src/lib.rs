@@ -17,6 +17,7 @@ mod damage;
 mod doorbell;
 mod entry_bytes;
 mod error;
+mod flush_log;
 pub mod foreign;
 mod geometry;
 mod group;
@@ -54,6 +55,7 @@ pub use damage::{Damage, Part};
 pub use doorbell::{BellState, DOORBELL_LOCKS, Doorbell, Request};
 pub use entry_bytes::EntryBytes;
 pub use error::DecodeError;
+pub use flush_log::{FLUSH_LOG_BLOCKS, FlushLog, FlushRecord, FlushedWrites, RECORD_WRITES};
 pub use geometry::{
     DOORBELLS, Geometry, HEARTBEAT_START, INIT_LIMIT_LOCK, JOURNAL_HEADERS, JOURNAL_ORPHANS,
     JOURNAL_RING, PlanError, RENAME_LOCK, SLOT_COUNT_MAX, Sizes,
@@ -93,7 +95,7 @@ pub mod layout {
     pub use crate::schema::{Field, Layout};
 
     /// All structures, in the order of docs/reference/format.md.
-    pub const ALL: [Layout; 21] = [
+    pub const ALL: [Layout; 22] = [
         crate::header::LAYOUT,
         crate::superblock::LAYOUT,
         crate::heartbeat::LAYOUT,
@@ -113,6 +115,7 @@ pub mod layout {
         crate::journal::HEADER_LAYOUT,
         crate::journal::RECORD_LAYOUT,
         crate::journal::ENTRY_LAYOUT,
+        crate::flush_log::LAYOUT,
         crate::signature::LAYOUT,
         crate::inode::ENTRY_VALUE_LAYOUT,
     ];

@@ -13,8 +13,8 @@ use crate::map_entry::EXTENT_BLOCKS;
 use crate::schema::{Layout, raw};
 use crate::units::{BLOCK, Block, BlockNo, Version, VolumeId};
 use crate::upgrade::{
-    INCOMPAT_ANCHORS, INCOMPAT_SUBEXTENTS, INCOMPAT_UPGRADE, INCOMPAT_UPGRADING,
-    INCOMPAT_UPGRADING_ANCHORS, Upgrade,
+    INCOMPAT_ANCHORS, INCOMPAT_FLUSH_LOGS, INCOMPAT_SUBEXTENTS, INCOMPAT_UPGRADE,
+    INCOMPAT_UPGRADING, INCOMPAT_UPGRADING_ANCHORS, INCOMPAT_UPGRADING_FLUSH_LOGS, Upgrade,
 };
 
 /// Addresses of the two superblock copies.
@@ -38,14 +38,16 @@ const INCOMPAT_RESERVATION: u64 = 2;
 /// Hosts exclude each other by intent records, which a host that sends COMPARE AND WRITE ignores.
 const INCOMPAT_INTENTS: u64 = 4;
 /// The names of the `incompat` bits in output.
-const FEATURE_NAMES: [(u64, &str); 7] = [
+const FEATURE_NAMES: [(u64, &str); 9] = [
     (INCOMPAT_IDENTITY, "identity"),
     (INCOMPAT_RESERVATION, "reservation"),
     (INCOMPAT_INTENTS, "intents"),
     (INCOMPAT_SUBEXTENTS, "subextents"),
     (INCOMPAT_ANCHORS, "anchors"),
+    (INCOMPAT_FLUSH_LOGS, "flush_logs"),
     (INCOMPAT_UPGRADING, "upgrading"),
     (INCOMPAT_UPGRADING_ANCHORS, "upgrading"),
+    (INCOMPAT_UPGRADING_FLUSH_LOGS, "upgrading"),
 ];
 /// Maximum length of a device identity in bytes.
 pub const DEVICE_IDENTITY_MAX: usize = 128;

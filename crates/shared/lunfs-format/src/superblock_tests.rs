@@ -20,8 +20,8 @@ fn refused(field: &str, value: u64) -> DecodeError {
 
 #[test]
 fn unknown_incompat_features_are_refused() {
-    assert_eq!(refused("incompat", 392), DecodeError::UnknownFeatures { incompat: 384 });
-    for value in [24, 32, 64, 104] {
+    assert_eq!(refused("incompat", 1544), DecodeError::UnknownFeatures { incompat: 1536 });
+    for value in [24, 32, 64, 104, 136, 424] {
         assert_eq!(refused("incompat", value), DecodeError::BadField { field: "incompat", value });
     }
     assert_eq!(refused("incompat", 1), DecodeError::BadField { field: "incompat", value: 1 });
@@ -62,8 +62,9 @@ fn subextents_are_bit_3_of_incompat_and_outlive_other_changes() {
 #[test]
 fn copies_may_be_one_step_of_an_upgrade_apart() {
     let all = Upgrade::ALL.map(|state| samples::superblock().with_upgrade(state));
-    assert_eq!(all.each_ref().map(|copy| copy.incompat), [0, 16, 8, 72, 40]);
-    assert_eq!(all.each_ref().map(Superblock::has_subextents), [false, false, true, true, true]);
+    assert_eq!(all.each_ref().map(|copy| copy.incompat), [0, 16, 8, 72, 40, 296, 168]);
+    assert_eq!(all.iter().position(Superblock::has_subextents), Some(2));
+    assert!(all[2..].iter().all(Superblock::has_subextents));
     for (first, second) in
         (0..all.len()).flat_map(|first| (0..all.len()).map(move |it| (first, it)))
     {

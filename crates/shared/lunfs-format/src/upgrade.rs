@@ -9,9 +9,17 @@ pub(crate) const INCOMPAT_UPGRADING: u64 = 16;
 pub(crate) const INCOMPAT_ANCHORS: u64 = 32;
 /// The upgrade to anchors has begun. Versions with subextents alone must stay away.
 pub(crate) const INCOMPAT_UPGRADING_ANCHORS: u64 = 64;
+/// Disks may have flush logs. An older version would lose the writes in them.
+pub(crate) const INCOMPAT_FLUSH_LOGS: u64 = 128;
+/// The upgrade to flush logs has begun.
+pub(crate) const INCOMPAT_UPGRADING_FLUSH_LOGS: u64 = 256;
 /// The bits that an upgrade changes.
-pub(crate) const INCOMPAT_UPGRADE: u64 =
-    INCOMPAT_SUBEXTENTS | INCOMPAT_UPGRADING | INCOMPAT_ANCHORS | INCOMPAT_UPGRADING_ANCHORS;
+pub(crate) const INCOMPAT_UPGRADE: u64 = INCOMPAT_SUBEXTENTS
+    | INCOMPAT_UPGRADING
+    | INCOMPAT_ANCHORS
+    | INCOMPAT_UPGRADING_ANCHORS
+    | INCOMPAT_FLUSH_LOGS
+    | INCOMPAT_UPGRADING_FLUSH_LOGS;
 
 /// A feature that no older host may meet. A volume gains them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,19 +28,22 @@ pub enum Feature {
     Subextents,
     /// Since 0.6.0.
     Anchors,
+    /// Since 0.7.0.
+    FlushLogs,
 }
 
 impl Feature {
     /// All of them, oldest first.
-    pub const ALL: [Feature; 2] = [Feature::Subextents, Feature::Anchors];
+    pub const ALL: [Feature; 3] = [Feature::Subextents, Feature::Anchors, Feature::FlushLogs];
     /// A version that knows this one knows all.
-    pub const NEWEST: Feature = Feature::Anchors;
+    pub const NEWEST: Feature = Feature::FlushLogs;
 
     /// Its name in output.
     pub fn name(self) -> &'static str {
         match self {
             Feature::Subextents => "subextents",
             Feature::Anchors => "anchors",
+            Feature::FlushLogs => "flush_logs",
         }
     }
 
@@ -42,6 +53,7 @@ impl Feature {
         match self {
             Feature::Subextents => Upgrade::SubextentsBegun,
             Feature::Anchors => Upgrade::AnchorsBegun,
+            Feature::FlushLogs => Upgrade::FlushLogsBegun,
         }
     }
 
@@ -49,7 +61,8 @@ impl Feature {
     pub fn complete(self) -> Upgrade {
         match self {
             Feature::Subextents => Upgrade::Subextents,
-            Feature::Anchors => Upgrade::Complete,
+            Feature::Anchors => Upgrade::Anchors,
+            Feature::FlushLogs => Upgrade::Complete,
         }
     }
 }
@@ -65,17 +78,23 @@ pub enum Upgrade {
     Subextents,
     /// See [`Feature::begun`].
     AnchorsBegun,
+    /// As 0.6.0 formats it.
+    Anchors,
+    /// See [`Feature::begun`].
+    FlushLogsBegun,
     /// It has all features. New volumes start here.
     Complete,
 }
 
 impl Upgrade {
     /// All states, in order.
-    pub const ALL: [Upgrade; 5] = [
+    pub const ALL: [Upgrade; 7] = [
         Upgrade::Original,
         Upgrade::SubextentsBegun,
         Upgrade::Subextents,
         Upgrade::AnchorsBegun,
+        Upgrade::Anchors,
+        Upgrade::FlushLogsBegun,
         Upgrade::Complete,
     ];
 
@@ -105,7 +124,9 @@ impl Upgrade {
             Upgrade::SubextentsBegun => INCOMPAT_UPGRADING,
             Upgrade::Subextents => INCOMPAT_SUBEXTENTS,
             Upgrade::AnchorsBegun => INCOMPAT_SUBEXTENTS | INCOMPAT_UPGRADING_ANCHORS,
-            Upgrade::Complete => INCOMPAT_SUBEXTENTS | INCOMPAT_ANCHORS,
+            Upgrade::Anchors => INCOMPAT_SUBEXTENTS | INCOMPAT_ANCHORS,
+            Upgrade::FlushLogsBegun => Upgrade::Anchors.bits() | INCOMPAT_UPGRADING_FLUSH_LOGS,
+            Upgrade::Complete => Upgrade::Anchors.bits() | INCOMPAT_FLUSH_LOGS,
         }
     }
 

@@ -77,6 +77,12 @@ fn the_board_and_the_space_summary_are_golden() {
 }
 
 #[test]
+fn a_flush_log_is_golden() {
+    assert_golden("top_with_flush_log", &*samples::top_with_flush_log().encode(VOLUME, AT));
+    assert_golden("flush_record", &*samples::flush_record().encode(VOLUME, BlockNo(70_093)));
+}
+
+#[test]
 fn a_lock_is_golden() {
     assert_golden("lock", samples::lock().encode(VOLUME, AT).as_slice());
 }

@@ -223,7 +223,7 @@ impl Round {
             version.world.check().context(version.name)?;
         }
         replace_daemon(self.old, &new.world).context("the restart")?;
-        if *self.old == V0_5 {
+        if !self.is_formatted_by_old {
             upgrade(&old, &new).context("the upgrade")?;
         }
         new.world.check()?;

@@ -12,6 +12,7 @@ use lunfs_core::{
 };
 use lunfs_format::{LockCall, RangeMode};
 
+use super::guest::Guest;
 use super::listing::{FileState, Listing, hash, units};
 use super::step::{ACCESS_ACL, DEFAULT_ACL, VolumeOp, acl, pattern, split};
 
@@ -39,12 +40,14 @@ pub struct Host {
     pub volume: Rc<Volume>,
     opened: RefCell<BTreeMap<String, FileId>>,
     unnamed: RefCell<BTreeMap<String, FileId>>,
+    guest: Guest,
 }
 
 impl Host {
     /// A mount without open files.
     pub fn new(volume: Rc<Volume>) -> Host {
-        Host { volume, opened: RefCell::default(), unnamed: RefCell::default() }
+        let (opened, unnamed, guest) = Default::default();
+        Host { volume, opened, unnamed, guest }
     }
 
     async fn find(&self, path: &str) -> Result<FileId> {
@@ -74,6 +77,11 @@ impl Host {
                 let dir = self.find(dir).await?;
                 v.dirs.create_buffered(dir, name.as_bytes(), new(path, *kind)).await.map(drop)
             }
+            VolumeOp::GuestWrite { path, at, len, salt } => {
+                self.guest.write(v, self.find(path).await?, *at, pattern(*at, *len, *salt)).await
+            }
+            VolumeOp::GuestFlush(path) => self.guest.flush(v, self.find(path).await?).await,
+            VolumeOp::GuestLeaves(path) => self.guest.leave(v, self.find(path).await?).await,
             VolumeOp::CreateUnnamed(path) => {
                 let dir = self.find(split(path).0).await?;
                 let made = v.dirs.create_unnamed(dir, new(path, FileKind::File)).await?;

@@ -29,6 +29,7 @@ mod engine;
 mod env;
 mod execute;
 mod fixture;
+mod guest;
 mod listing;
 mod model;
 mod operation;

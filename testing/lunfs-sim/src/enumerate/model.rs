@@ -131,6 +131,7 @@ impl Tree {
                 self.of_file(path, |content| content.resize(to_usize(*size), 0))
             }
             VolumeOp::Write { path, at, len, salt }
+            | VolumeOp::GuestWrite { path, at, len, salt }
             | VolumeOp::DirectWrite { path, at, len, salt } => {
                 self.of_file(path, |content| put(content, *at, &pattern(*at, *len, *salt)))
             }
@@ -206,6 +207,8 @@ impl Tree {
             }
             VolumeOp::Open(path)
             | VolumeOp::Fsync(path)
+            | VolumeOp::GuestFlush(path)
+            | VolumeOp::GuestLeaves(path)
             | VolumeOp::LockRanges(path, _)
             | VolumeOp::LockImage(path) => self.find(path).is_some(),
             VolumeOp::Close(path) => {

@@ -3,6 +3,7 @@
 use lunfs_core::{AclKind, Fallocate, FileKind, RenameMode};
 
 use super::fixture::{BALLAST, BALLAST_END, INLINE_FULL, LEAF_FULL, MERGES, long};
+use super::guest;
 use super::step::{CAPABILITY, VolumeOp};
 
 /// Milliseconds until a deleted snapshot is merged.
@@ -174,6 +175,7 @@ fn disks() -> Vec<Operation> {
                 VolumeOp::Close("k".into()),
             ],
         ),
+        operation("disk-flush-log", "q", guest::steps("q")),
         operation("disk-punch", "k", [fallocate("k", 2000, 14_000, Fallocate::PunchHole)]),
         operation(
             "disk-punch-extent",

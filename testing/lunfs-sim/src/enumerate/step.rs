@@ -75,6 +75,21 @@ pub enum VolumeOp {
         /// Distinguishes this data from that of other steps.
         salt: u8,
     },
+    /// A write of an export's client, which connects for its first one.
+    GuestWrite {
+        /// The disk.
+        path: Path,
+        /// Byte offset.
+        at: u64,
+        /// Length in bytes.
+        len: usize,
+        /// Distinguishes this data from that of other steps.
+        salt: u8,
+    },
+    /// Its flush. The first one gives the disk a flush log.
+    GuestFlush(Path),
+    /// It disconnects, and the export ends.
+    GuestLeaves(Path),
     /// `DataPath::append`.
     Append {
         /// The file.

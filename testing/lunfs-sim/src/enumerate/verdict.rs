@@ -77,6 +77,9 @@ impl History {
                 let disks = paths.iter().filter_map(|path| now.find(path));
                 limits.files.extend(disks.map(|number| (number, index + 1)));
             }
+            VolumeOp::GuestFlush(path) => {
+                limits.files.extend(now.find(path).map(|number| (number, index + 1)));
+            }
             VolumeOp::ClearPrivileges(path) => limits.unprivileged.extend(now.find(path)),
             VolumeOp::Sync | VolumeOp::Unmount => {
                 limits.names = index + 1;

@@ -32,6 +32,8 @@ pub enum Aim {
     OverlappingWrites,
     /// A daemon dies in a write to an anchored disk, and the next one mounts before that lands.
     LateAnchoredWrite,
+    /// A guest with a flush log flushes often, and then its daemon dies or the power fails.
+    FlushLog,
 }
 
 impl Export {
@@ -77,6 +79,21 @@ impl Export {
             }
             self.crash(daemon);
             std::future::pending::<()>().await;
+        }
+    }
+
+    /// Follows a flush that records may have served.
+    pub(super) async fn maybe_end_after_records(&self, vm: &Vm) {
+        match self.rng.below(100) {
+            _ if !self.aims_at(Aim::FlushLog) => {}
+            0..3 => self.die_with_guest(vm).await,
+            3..5 => self.die().await,
+            5..9 => {
+                let world = Rc::clone(&self.world);
+                self.world.executor.at(world.executor.now(), move || world.lose_power());
+                std::future::pending::<()>().await;
+            }
+            _ => {}
         }
     }
 

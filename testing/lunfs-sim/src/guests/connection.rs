@@ -2,6 +2,7 @@
 //! guest first tries direct I/O, as its thread does.
 
 mod aimed;
+mod records;
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -12,8 +13,9 @@ use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
 use lunfs_core::export::{Attachment, BlockFile};
-use lunfs_core::{CachedIo, DirectPermit, FileIo, Kind, MapCache, Result};
+use lunfs_core::{CachedIo, DirectPermit, FileIo, Kind, MapCache, RecordFlush, Result};
 
+use super::aims::Aim;
 use super::contents::{EXTENT, Read, ZEROES, bytes, windows};
 use super::daemon::Export;
 use super::{Disk, Vm};
@@ -34,6 +36,7 @@ pub(super) struct Connection<'a> {
     beside: Vec<Client>,
     /// That of a process that reads the file on the mount, with `O_DIRECT`.
     mount_cache: Arc<MapCache>,
+    records: records::Sender,
 }
 
 impl<'a> Connection<'a> {
@@ -45,7 +48,8 @@ impl<'a> Connection<'a> {
         let others = export.disk.others(vm).into_iter();
         let beside =
             others.filter(|other| export.is_beside(vm, other)).map(|other| other.client).collect();
-        Connection { export, file, log, vm, lun, left, beside, mount_cache: Arc::default() }
+        let (mount_cache, records) = Default::default();
+        Connection { export, file, log, vm, lun, left, beside, mount_cache, records }
     }
 
     /// Returns when the guest disconnects, or the daemon is about to unmount.
@@ -63,7 +67,11 @@ impl<'a> Connection<'a> {
                 world.executor.sleep(rng.around(options.think)).await;
             }
         };
-        join_all((0..options.depth).map(|_| queue())).await;
+        let requests = async {
+            join_all((0..options.depth).map(|_| queue())).await;
+            self.stop_records();
+        };
+        join(requests, self.send_records()).await;
         self.export.maybe_idle().await;
     }
 
@@ -90,7 +98,9 @@ impl<'a> Connection<'a> {
             return self.append_to_log().await;
         }
         let start = range.start / EXTENT * EXTENT;
-        let (range, kind) = match rng.below(100) {
+        // A zeroing makes the next flush commit.
+        let first_kind = if self.export.aims_at(Aim::FlushLog) && rng.percent(70) { 7 } else { 0 };
+        let (range, kind) = match first_kind + rng.below(100 - first_kind) {
             0..2 => (start..start + EXTENT, 0),
             kind => (range, kind),
         };
@@ -171,6 +181,9 @@ impl<'a> Connection<'a> {
             let is_logged = matches!(&permit, DirectPermit::Cached(write) if write.needs_entry());
             let is_due = is_logged && file.cache.begin_replenishing();
             let writing = async {
+                if let DirectPermit::Cached(write) = &mut permit {
+                    self.begin_entry_early(write, &data);
+                }
                 // A thread may be slow to submit it, and its blocks must stay until then.
                 if rng.percent(10) {
                     self.delay(&mut permit, &data).await;
@@ -200,7 +213,8 @@ impl<'a> Connection<'a> {
         let Export { world, rng, .. } = self.export;
         let pause = world.executor.sleep(rng.below(20 * MILLISECOND));
         let DirectPermit::Cached(write) = permit else { return pause.await };
-        let Some(mut space) = write.reserve().filter(|_| rng.percent(50)) else {
+        let Some(mut space) = write.reserve().filter(|_| write.needs_entry() && rng.percent(50))
+        else {
             return pause.await;
         };
         let (log, place) = space.location();
@@ -211,6 +225,7 @@ impl<'a> Connection<'a> {
         }
         // Without an entry, the write tries again for one, and then goes through the core.
         write.begin_entry(&mut space);
+        self.wake_records();
     }
 
     /// Whether a guest thread tries direct I/O.
@@ -311,6 +326,9 @@ impl<'a> Connection<'a> {
             if was_direct {
                 self.export.maybe_die_after_flush(self.vm).await;
             }
+            if self.file.volume.inodes.flush_log_blocks_in_use() > 0 {
+                self.export.maybe_end_after_records(self.vm).await;
+            }
         }
         has_succeeded
     }
@@ -319,9 +337,14 @@ impl<'a> Connection<'a> {
     async fn flush_beside_core(&self) -> bool {
         let (world, volume) = (&self.export.world, &self.file.volume);
         let now = world.clock(self.vm.host).now();
-        if !self.file.cache.is_clean(now) {
-            return false;
-        }
+        let by_records = match self.file.cache.is_clean(now) {
+            true => None,
+            false => match self.await_records().await {
+                None => return false,
+                flush => flush,
+            },
+        };
+        let now = world.clock(self.vm.host).now();
         if self.has_undelivered_failure() {
             self.export.report(43, self.vm, "flushes directly while its log has a failed flush");
         }
@@ -330,7 +353,9 @@ impl<'a> Connection<'a> {
         }
         world.count(|stats| stats.guest_flushes_direct += 1);
         // A real LUN latches the failure of any flush.
-        self.lun.flush().await.is_ok() && !volume.has_lost_writes()
+        let has_counted = self.lun.flush().await.is_ok() && !volume.has_lost_writes();
+        by_records.filter(|_| has_counted).into_iter().for_each(RecordFlush::finish);
+        has_counted
     }
 
     /// Whether the next daemon would report a failed flush, which only the core can deliver.

@@ -85,6 +85,7 @@ pub(super) struct Export {
 pub async fn export(world: Rc<World>, owner: Owner, volume: Rc<Volume>, index: usize) {
     let (process, disk) = (world.host_process(owner), world.guests.disks.borrow()[index].clone());
     let options = world.guests.options.get().expect("the run has guests");
+    volume.inodes.limit_flush_logs(options.flush_logs);
     let (deaths, [dies_after_append, is_dying]) = (Cell::new(options.deaths), Default::default());
     let faults = Rc::new(LogFaults {
         world: Rc::downgrade(&world),

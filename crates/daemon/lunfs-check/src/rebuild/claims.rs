@@ -210,6 +210,7 @@ impl Model<'_> {
         for ((owner, index), blocks) in contested {
             self.cut(owner, index, &blocks).await?;
         }
+        self.drop_contested_flush_logs();
         self.drop_reused();
         self.objects.values_mut().for_each(fit_size);
         Ok(())

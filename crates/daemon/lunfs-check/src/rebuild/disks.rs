@@ -305,7 +305,8 @@ impl Model<'_> {
             inode.size = found.visible;
         }
         let (below, visible, depth) = (stored.below, stored.visible, stored.depth.max(found.depth));
-        inode.layer = Layer { below, visible, depth, disk, ..found };
+        let flush_log = stored.flush_log.filter(|_| !found.frozen);
+        inode.layer = Layer { below, visible, depth, disk, flush_log, ..found };
         if let Some(mark) = stored.filled.or(is_lost_base.then_some(0)) {
             // The source still has what the map has lost. Its entries never change.
             let unknown = map.lost.iter().chain(map.doubts.iter());

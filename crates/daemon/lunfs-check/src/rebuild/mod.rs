@@ -9,6 +9,7 @@
 //! | `claims` | decides who owns each block |
 //! | `names` | one tree of directories, with `lost+found` |
 //! | `disks` | tops, snapshots and backing chains |
+//! | `flush_logs` | the flush logs of tops |
 //! | `wipes` | the data beside and between overwritten metadata |
 //! | `losses` | what each file and snapshot has lost |
 //! | `write` | encodes what has changed |
@@ -21,6 +22,7 @@
 
 mod claims;
 mod disks;
+mod flush_logs;
 mod losses;
 mod names;
 mod object;
@@ -171,7 +173,9 @@ pub(super) async fn rebuild(
     model.link_disks()?;
     model.keep_unproven()?;
     model.count_links();
+    let fillers = model.bridge_flush_logs().await?;
     model.report_losses().await?;
     model.encode(&*env.rng).await?;
+    model.result.blocks.extend(fillers);
     Ok(model.result)
 }

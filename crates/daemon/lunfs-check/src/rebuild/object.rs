@@ -261,6 +261,15 @@ impl Object {
 
     /// All blocks that it refers to, with its own.
     pub fn claims(&self) -> impl Iterator<Item = Range<u64>> {
+        self.tree_claims().chain(self.flush_log_blocks())
+    }
+
+    pub fn flush_log_blocks(&self) -> Option<Range<u64>> {
+        self.inode.layer.flush_log.map(|log| log.at.0..log.at.0 + u64::from(log.blocks))
+    }
+
+    /// All blocks that it refers to, but for its flush log.
+    pub fn tree_claims(&self) -> impl Iterator<Item = Range<u64>> {
         let own = self.is_present.then(|| pair(self.inode.owner));
         own.into_iter().chain(self.nodes().map(block)).chain(self.map.runs())
     }

@@ -33,7 +33,9 @@ impl Model<'_> {
     pub(super) async fn encode(&mut self, rng: &dyn Rng) -> Result<()> {
         assert!(self.result.blocks.is_empty(), "no block is encoded before all claims are decided");
         assert!(self.unproven.is_empty(), "unproven entries get a disk before space is freed");
-        self.space.spare = self.space.all.clone().without(self.objects.values().flat_map(kept));
+        let logs = self.objects.values().filter_map(Object::flush_log_blocks);
+        let used = self.objects.values().flat_map(kept).chain(logs);
+        self.space.spare = self.space.all.clone().without(used);
         // A stale reference must not find a valid inode in free space.
         for at in self.erased.iter().flat_map(|at| pair(*at)).map(BlockNo) {
             if self.space.spare.covers(&block(at)) {

@@ -85,6 +85,9 @@ impl Chains {
         if matches!(effect, Effect::Cut(_) | Effect::Replay(..)) {
             self.ensure_not_anchored(id).await?;
         }
+        if self.needs_closed_flush_log(id, effect) {
+            self.inodes.close_flush_log(data).await?;
+        }
         if effect != Effect::ClientWrite {
             // Also for growth: a later entry must not lie beyond the size that a crash leaves.
             self.inodes.empty_redo_log(id, data).await?;
@@ -107,10 +110,17 @@ impl Chains {
     pub(crate) async fn is_prepared(&self, file: FileId, effect: Effect) -> Result<bool> {
         match effect {
             Effect::None => Ok(true),
+            _ if self.needs_closed_flush_log(file, effect) => Ok(false),
             Effect::Write if self.inodes.active_redo_log(file).is_some() => Ok(false),
             Effect::Write | Effect::ClientWrite => self.are_writes_noted(file).await,
             Effect::Cut(_) | Effect::Replay(..) => Ok(false),
         }
+    }
+
+    /// R53: only the client of an armed redo log changes a disk that has a flush log.
+    fn needs_closed_flush_log(&self, file: FileId, effect: Effect) -> bool {
+        let log = self.inodes.last_top(file).and_then(|top| self.inodes.own_flush_log(top));
+        log.is_some_and(|log| effect != Effect::ClientWrite || log.records.is_flush_log_closing())
     }
 
     /// A daemon that dies while this host holds the lock leaves no entries, so one look suffices

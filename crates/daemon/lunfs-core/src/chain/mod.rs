@@ -14,6 +14,7 @@
 //! Invariants:
 //! - A top is not frozen and has one name (its disk) and no children. Backing layers are frozen.
 //! - Layers are looked up first, then locked with their disks in address order and revalidated.
+//! - R53: no function here returns a top with an abandoned flush log, but `lock_disks_unreplayed`.
 
 pub(crate) mod absent;
 pub(crate) mod ancestors;
@@ -40,12 +41,12 @@ use crate::budget::Budget;
 use crate::device::Device;
 use crate::error::{Error, Kind, Result};
 use crate::inode::{Inodes, ensure_file};
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::{Lifecycle, upcall};
 use crate::lock::Locks;
 use crate::lock::table::{LockId, ReadGuard, WriteGuard};
 use crate::membership::Membership;
 use crate::store::Store;
-use crate::types::FileId;
+use crate::types::{Boxed, FileId};
 
 impl From<LayerRef> for FileId {
     fn from(layer: LayerRef) -> FileId {
@@ -86,6 +87,12 @@ impl Contents {
     }
 }
 
+/// Replays flush logs, which takes the data path.
+pub(crate) trait Replayer {
+    /// Leaves a disk without an abandoned flush log. The caller holds no guard.
+    fn replay_flush_log(&self, disk: FileId) -> Boxed<'_, Result<()>>;
+}
+
 /// Backing chains of disks.
 pub(crate) struct Chains {
     weak: Weak<Chains>,
@@ -97,6 +104,7 @@ pub(crate) struct Chains {
     store: Rc<Store>,
     inodes: Rc<Inodes>,
     listings: Weak<dyn Listings>,
+    replayer: Weak<dyn Replayer>,
     /// Cached backing chains, each with the lock that keeps it valid.
     pub(crate) cached: RefCell<BTreeMap<FileId, (BlockNo, Rc<Chain>)>>,
     /// When chains are next examined for layers to merge.
@@ -120,6 +128,7 @@ impl Chains {
         store: &Rc<Store>,
         inodes: &Rc<Inodes>,
         listings: Weak<dyn Listings>,
+        replayer: Weak<dyn Replayer>,
     ) -> Rc<Chains> {
         Rc::new_cyclic(|weak| Chains {
             weak: weak.clone(),
@@ -131,6 +140,7 @@ impl Chains {
             store: store.clone(),
             inodes: inodes.clone(),
             listings,
+            replayer,
             cached: RefCell::default(),
             merge_schedule: RefCell::default(),
             absences: Absences::default(),
@@ -173,6 +183,23 @@ impl Chains {
 
     /// Locks several disks, their tops and `others` together. Returns the guards and the tops.
     pub(crate) async fn lock_disks(
+        &self,
+        disks: &[FileId],
+        others: &[FileId],
+    ) -> Result<(Vec<WriteGuard>, Vec<FileId>)> {
+        // Each further round follows the death of a host that has had one of the disks since.
+        loop {
+            let (guards, tops) = self.lock_disks_unreplayed(disks, others).await?;
+            let is_abandoned = |top: &FileId| self.inodes.abandoned_flush_log(*top).is_some();
+            let Some(index) = tops.iter().position(is_abandoned) else { return Ok((guards, tops)) };
+            drop(guards);
+            upcall(&self.replayer).replay_flush_log(disks[index]).await?;
+        }
+    }
+
+    /// The same for work that neither reads nor keeps the current state of the disks, and so also
+    /// succeeds on a full volume or with a damaged flush log.
+    pub(crate) async fn lock_disks_unreplayed(
         &self,
         disks: &[FileId],
         others: &[FileId],
@@ -238,6 +265,7 @@ impl Chains {
         let second = self.locks.shared_if_held(LockId::from(lock_ids[1])).await?;
         // The top may have changed during the wait for the guards.
         if self.inodes.current_ref(disk).top != Some(top.into())
+            || self.inodes.abandoned_flush_log(top).is_some()
             || !self.may_access(disk, access).await
         {
             return None;

@@ -11,6 +11,7 @@
 //! | `cached` | loading the map cache of a caller that does direct I/O |
 //! | `transfer` | direct I/O from its permit to its end |
 //! | `sync` | `fsync` and `fdatasync` |
+//! | `flush_log` | a flush by records, and their replay |
 //! | `offload` | zeroes and copies that the array writes |
 //! | `truncate` | changing the size |
 //! | `thick` | keeping a thick disk allocated as it grows |
@@ -34,6 +35,7 @@ mod anchored;
 mod bulk;
 mod cached;
 pub(crate) mod direct;
+mod flush_log;
 mod holes;
 pub(crate) mod offload;
 mod place;
@@ -68,6 +70,9 @@ const INLINE_MAX: u64 = 2048;
 /// Map entries changed per transaction when punching or truncating.
 const ENTRIES_MAX: usize = 40;
 
+/// Flush logs that are replayed at once. Each is read into memory.
+const REPLAYS_MAX: usize = 4;
+
 /// Reads and writes file data.
 pub struct DataPath {
     weak: Weak<DataPath>,
@@ -80,6 +85,7 @@ pub struct DataPath {
     store: Rc<Store>,
     inodes: Rc<Inodes>,
     chains: Rc<Chains>,
+    replays: tokio::sync::Semaphore,
     /// The mount has the option `offload`, which is only reported.
     pub has_offload_option: std::cell::Cell<bool>,
     /// The tops of the disks that transfers write.
@@ -111,6 +117,7 @@ impl DataPath {
             inodes: inodes.clone(),
             chains: chains.clone(),
             has_offload_option: false.into(),
+            replays: tokio::sync::Semaphore::new(REPLAYS_MAX),
             transfer_targets: Default::default(),
         })
     }

@@ -48,8 +48,32 @@ impl DataPath {
     }
 
     async fn sync_once(&self, file: FileId, times: Times, recall: Recall) -> Result<bool> {
-        // A disk's state remembers its top for as long as the top has unsynced changes.
-        let top = self.inodes.states.borrow().get(&file).and_then(|state| state.top.get());
+        let last_top = || self.inodes.last_top(file);
+        let log = last_top().and_then(|top| Some((top, self.inodes.own_flush_log(top)?)));
+        // R52: no record may stay that is older than a write which becomes durable here.
+        let cut = match log {
+            Some((top, log)) => Box::pin(log.records.cut()).await.map(|cut| (top, log, cut)),
+            None => None,
+        };
+        let top = last_top();
+        self.log_changes(file, top, times, recall).await?;
+        if let Some((top, log, cut)) = &cut {
+            Box::pin(self.inodes.move_flush_log_start(*top, &log.records, *cut)).await?;
+        }
+        let has_times = self.commit_changes(file, top, times).await?;
+        // After the commit: a crash before it replays these records.
+        cut.into_iter().for_each(|(_, log, cut)| log.records.retire(cut));
+        Ok(has_times)
+    }
+
+    /// Flushes the data of a file and its top, and turns their changes into transactions.
+    async fn log_changes(
+        &self,
+        file: FileId,
+        top: Option<FileId>,
+        times: Times,
+        recall: Recall,
+    ) -> Result<()> {
         for id in [Some(file), top].into_iter().flatten() {
             // First, so that it does not count the writes that complete during the write-back.
             let written = self.inodes.last_write_epoch(id);
@@ -61,6 +85,15 @@ impl DataPath {
                 self.inodes.flush_data(flush_epoch).await?;
             }
         }
+        Ok(())
+    }
+
+    async fn commit_changes(
+        &self,
+        file: FileId,
+        top: Option<FileId>,
+        times: Times,
+    ) -> Result<bool> {
         let journal = self.store.journal();
         match self.logged_top(file).filter(|_| times != Times::Always) {
             Some(logged) => {

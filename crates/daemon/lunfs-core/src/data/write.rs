@@ -211,7 +211,7 @@ impl DataPath {
         self.inodes.wake_write_back();
     }
 
-    async fn write_exclusive(
+    pub(super) async fn write_exclusive(
         &self,
         guard: &WriteGuard,
         id: FileId,

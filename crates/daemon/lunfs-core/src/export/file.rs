@@ -65,6 +65,7 @@ pub struct BlockFile {
     pub(super) refused: Cell<Option<Client>>,
     /// See `expect_migration`.
     pub(super) incoming: Incoming,
+    pub(super) commits: super::flush_log::Commits,
     /// The handle of its marker, while it is parked.
     pub(super) parked_as: Cell<Option<u64>>,
     /// Its handle is writable, and marked as idle.
@@ -98,6 +99,7 @@ impl BlockFile {
             standbys: RefCell::default(),
             refused: Cell::new(None),
             incoming: Incoming::default(),
+            commits: Default::default(),
             parked_as: Cell::new(None),
             is_idle: Cell::new(false),
             is_write_protected: Cell::new(false),

@@ -26,7 +26,7 @@ impl BlockFile {
             }
             let flushed = match self.is_anchored() {
                 true => self.flush_anchored().await,
-                false => flush_without_times(&self.volume, self.id, self.redo_log()).await,
+                false => self.flush_by_records_or_commit().await,
             };
             let Some(log) = self.redo_log() else { return flushed };
             if self.volume.has_lost_writes() {
@@ -43,6 +43,20 @@ impl BlockFile {
             }
             flushed
         })
+    }
+
+    async fn flush_by_records_or_commit(&self) -> Result<()> {
+        let volume = &self.volume;
+        let log = self.redo_log();
+        let changed = log.filter(|log| log.has_unflushed());
+        if let Some(log) = changed
+            && volume.data.flush_records(self.id, &log.buffer).await?
+        {
+            return Ok(());
+        }
+        flush_without_times(volume, self.id, log).await?;
+        changed.into_iter().for_each(|log| self.open_flush_log_if_due(log));
+        Ok(())
     }
 
     /// Lets a guest thread flush the LUN itself, if that is all the file needs (R43).

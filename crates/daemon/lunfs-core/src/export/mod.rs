@@ -25,6 +25,7 @@
 //! | `file` | `BlockFile`: one export's handle of a file |
 //! | `write` | the choice between the two paths, and logged changes (R23) |
 //! | `flush` | a client's flush (R24) |
+//! | `flush_log` | when a disk gets a flush log (R51) |
 //! | `admission`, `resumption`, `served` | replay or refusal when a client connects (R25) |
 //! | `writer`, `standby`, `guest` | the writer lock, and migration (R26) |
 //! | `anchored` | the requests of an anchored disk, which need no lock (R49) |
@@ -36,6 +37,7 @@ mod anchored;
 mod boot_trace;
 mod file;
 mod flush;
+mod flush_log;
 mod guest;
 mod handles;
 pub mod machine;

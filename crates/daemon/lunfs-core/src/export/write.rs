@@ -148,8 +148,9 @@ impl BlockFile {
             && !self.refuses_writes()
             && !self.incoming.is_due();
         let may_log = !self.is_shared() && log.is_armed() && log.knows_all_clients();
+        let may_flush = !log.has_uninformed() && self.volume.device.env.lun.has_plain_flush();
         let (range, log) = (self.unprobed(), Some(log.buffer.clone()));
-        may_write.then_some(WriteTerms { range, log, may_log })
+        may_write.then_some(WriteTerms { range, log, may_log, may_flush })
     }
 
     /// Permits one request that the cache does not take.
@@ -192,7 +193,8 @@ impl BlockFile {
         } else {
             log.divert_direct_write(at, len)
         };
-        needs_log || !log.is_listed()
+        // No recorded write to the same bytes would learn of it.
+        needs_log || !log.is_listed() || log.buffer.has_flush_log()
     }
 
     fn log(&self) -> &Rc<RedoLog> {
@@ -215,6 +217,8 @@ impl BlockFile {
             self.keep_raw(at, bytes).await?;
         }
         let entry = self.begin_entry(&change).await?;
+        let has_rival = || self.cache.writes_to(&(at..at.saturating_add(len))) > 0;
+        entry.iter().for_each(|entry| entry.check_rivals(has_rival));
         self.apply(change, Effect::ClientWrite).await?;
         if entry.is_some_and(Entry::publish) {
             self.flush_if_due();

@@ -250,6 +250,7 @@ impl Files {
             // Discard pending changes only now that the file is known to be unreferenced.
             state.discard_changes();
         }
+        self.inodes.free_flush_log(&guard).await?;
         let mut report = self.report_freeing(inode.blocks);
         let mut began = self.device.now();
         while self.free_leaves(id).await? || self.free_batch(id).await? {

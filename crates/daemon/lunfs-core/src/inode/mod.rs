@@ -8,6 +8,7 @@
 //! | `write_back` | turning pending changes into transactions |
 //! | `durability` | which changes a crash would lose |
 //! | `redo` | emptying the redo logs of exports |
+//! | `flush_log` | opening and closing the flush logs of disks |
 //! | `view` | locked and optimistic reads |
 //! | `handles` | open handles, local and remote |
 //! | `extent_guards` | per-extent locks for concurrent writes |
@@ -21,6 +22,7 @@
 
 mod durability;
 pub(crate) mod extent_guards;
+pub(crate) mod flush_log;
 pub(crate) mod handles;
 mod kernel_cache;
 mod lending;
@@ -40,6 +42,7 @@ use lunfs_format::{Content, FileKind, Inode, Superblock, Tree};
 use tokio::sync::{Mutex, Notify};
 
 use self::extent_guards::ExtentGuards;
+use self::flush_log::FlushLogLimits;
 use self::handles::{Handles, RemoteOpeners};
 use self::page_cache::PageCache;
 use self::redo::Redo;
@@ -77,6 +80,8 @@ pub struct Inodes {
     flushing: Mutex<()>,
     /// Bounds on pending extents.
     pub(crate) write_back_limits: Cell<WriteBackLimits>,
+    /// Which disks get a flush log.
+    pub(crate) flush_log_limits: Cell<FlushLogLimits>,
     /// Wakes the write-back task.
     pub(crate) dirtied: Notify,
 }
@@ -98,6 +103,7 @@ impl Inodes {
             redo_logs: RefCell::default(),
             flushing: Mutex::default(),
             write_back_limits: Cell::default(),
+            flush_log_limits: Cell::default(),
             dirtied: Notify::default(),
         })
     }
@@ -126,6 +132,7 @@ impl Inodes {
                     direct_writes: Cell::new(0),
                     has_cached_writes: Cell::new(false),
                     loan: RefCell::default(),
+                    flush_log: RefCell::default(),
                     logged: RefCell::default(),
                     last_record: Cell::new(0),
                     remote: Cell::default(),
@@ -146,6 +153,7 @@ impl Inodes {
                 || entry.is_some_and(|entry| !entry.map_caches.is_empty())
                 || state.handles.is_needed()
                 || state.is_dirty()
+                || state.flush_log.borrow().is_some()
                 || Rc::strong_count(state) > 1
         };
         let mut inodes = self.states.borrow_mut();

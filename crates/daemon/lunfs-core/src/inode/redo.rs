@@ -49,6 +49,7 @@ impl Inodes {
     /// Empties and disarms the log of a file. `guard` covers all pending changes of its data.
     pub(crate) async fn empty_redo_log(&self, file: FileId, guard: &WriteGuard) -> Result<()> {
         let Some(log) = self.active_redo_log(file) else { return Ok(()) };
+        assert!(self.own_flush_log(guard.entry.file()).is_none(), "R52: entries outlast records");
         let next = log.disarm();
         if log.is_active() {
             self.write_back(guard).await?;
@@ -64,7 +65,7 @@ impl Inodes {
     pub(crate) async fn empty_redo_log_for_release(&self, guard: &WriteGuard) -> Result<()> {
         let Some(file) = self.file_with_redo_log(guard.entry.file()) else { return Ok(()) };
         match self.last_top(file) {
-            Some(top) if self.state(top).is_dirty() => Ok(()),
+            Some(top) if self.state(top).is_dirty() || self.own_flush_log(top).is_some() => Ok(()),
             _ => self.empty_redo_log(file, guard).await,
         }
     }
@@ -89,7 +90,8 @@ impl Inodes {
         logs.keys().copied().find(|disk| self.last_top(*disk) == Some(id))
     }
 
-    fn last_top(&self, disk: FileId) -> Option<FileId> {
+    /// The top of a disk that this host has used. It stays known while it has changes or a log.
+    pub(crate) fn last_top(&self, disk: FileId) -> Option<FileId> {
         self.states.borrow().get(&disk)?.top.get()
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use lunfs_format::{BlockNo, Holder, Inode, Lock, MapEntry};
 
 use super::extent_guards::ExtentGuards;
+use super::flush_log::OwnFlushLog;
 use super::handles::Handles;
 use super::pending_extent::{NewestBlocks, PendingExtent};
 use crate::map_cache::MapCache;
@@ -97,6 +98,8 @@ pub struct InodeState {
     pub has_cached_writes: Cell<bool>,
     /// The blocks that such a cache has for first writes (`lending.rs`).
     pub(super) loan: RefCell<Option<Rc<Loan>>>,
+    /// For a top: the flush log that this host writes.
+    pub(super) flush_log: RefCell<Option<Rc<OwnFlushLog>>>,
     /// The record that changes an extent's entry, or a size within it. Kept until it is durable.
     pub logged: RefCell<BTreeMap<u64, u64>>,
     /// The record of its last write-back.

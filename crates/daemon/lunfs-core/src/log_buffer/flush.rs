@@ -4,7 +4,7 @@
 //! withdrawn one by one. They must not stay: the LUN may execute overlapping changes in another
 //! order than that of their entries, so a replay could change what a client has flushed.
 
-use super::{LogBuffer, State};
+use super::{LogBuffer, Records, State};
 
 /// A flush in progress. It covers the changes that had ended when it began.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +60,12 @@ impl LogBuffer {
     pub(crate) fn start_flush(&self) -> Flush {
         let state = self.lock();
         Flush { upto: state.ended_before(), overtakers: state.overtakers.count }
+    }
+
+    /// Extends a flush that has ended over the entries for which its commit has waited.
+    pub(crate) fn extend_flush(&self, flush: Flush) -> Flush {
+        let retired = self.lock().records.as_ref().map_or(0, Records::retired);
+        Flush { upto: flush.upto.max(retired), ..flush }
     }
 
     /// Follows the flush, once the header no longer counts the entries before `flush.upto`.

@@ -48,6 +48,10 @@ impl LogFile for File {
         self.notes().disarms.take().map(|log| log.disarm());
     }
 
+    fn copy(&self, at: u64, bytes: &mut [u8]) {
+        bytes.fill((at >> 12) as u8 % 128);
+    }
+
     fn publish(&self, _at: u64, _word: u64) {}
 
     fn truncate(&self, _len: u64) -> io::Result<()> {
@@ -73,15 +77,15 @@ pub(crate) fn armed() -> (Arc<LogBuffer>, Arc<File>) {
     (log, file)
 }
 
-fn space(log: &Arc<LogBuffer>, len: u64) -> Space {
+pub(super) fn space(log: &Arc<LogBuffer>, len: u64) -> Space {
     log.reserve(len).unwrap().expect("there is room")
 }
 
-fn begin(log: &Arc<LogBuffer>, at: u64, len: u64) -> Entry {
+pub(super) fn begin(log: &Arc<LogBuffer>, at: u64, len: u64) -> Entry {
     space(log, len).begin(EntryKind::Write, at, len).expect("it is armed")
 }
 
-fn write(log: &Arc<LogBuffer>, at: u64, len: u64) {
+pub(super) fn write(log: &Arc<LogBuffer>, at: u64, len: u64) {
     assert!(begin(log, at, len).publish());
 }
 

@@ -94,7 +94,8 @@ impl MapCache {
             return Route::Core;
         };
         state.list(&access, &segments);
-        Route::Cached(CachedIo { segments, until, access, logged: None, cache: Arc::clone(self) })
+        let cache = Arc::clone(self);
+        Route::Cached(CachedIo { segments, until, access, logged: None, record: None, cache })
     }
 }
 

@@ -75,9 +75,8 @@ impl MapCaches {
 
     /// Waits for the writes to a range, which is suspended or dropped.
     pub async fn drain_writes(&self, to: &Range<u64>) {
-        let overlaps = |range: &Range<u64>| range.start < to.end && to.start < range.end;
         for cache in self.all() {
-            cache.drain(|access| access.is_write && overlaps(&access.range)).await;
+            cache.drain(|access| access.writes_to(to)).await;
         }
     }
 }

@@ -4,6 +4,8 @@ use futures_util::FutureExt as _;
 use lunfs_format::{BlockNo, MapEntry, MapRun};
 
 use super::*;
+use crate::log_buffer::FlushStep;
+use crate::log_buffer::records::tests::open_log;
 use crate::log_buffer::tests::{File, armed, make_flush_due};
 use crate::placement::Purpose;
 use crate::units::{BLOCK_SIZE as B, EXTENT};
@@ -43,7 +45,8 @@ impl Rig {
     }
 
     fn open(&self, range: Range<u64>, room: usize) {
-        let terms = WriteTerms { range, log: Some(Arc::clone(&self.log)), may_log: true };
+        let log = Some(Arc::clone(&self.log));
+        let terms = WriteTerms { range, log, may_log: true, may_flush: true };
         let layout = Layout {
             is_log: false,
             size: SIZE,
@@ -309,4 +312,47 @@ fn an_anchored_disk_takes_whole_sectors_under_its_lease_and_is_drained_of_writes
     }
     rig.cache.lock().close_writes();
     assert_eq!([false, true].map(|is_write| rig.way(0..B, is_write, NOW)), ["direct", "look up"]);
+}
+
+#[test]
+fn a_record_is_sent_soon_after_a_flush_and_counts_as_a_write() {
+    let rig = Rig::new(8);
+    open_log(&rig.log, 64);
+    let record = |now| rig.cache.begin_record(now, |len| vec![0; len]).map(|(record, _)| record);
+    rig.write(0..B);
+    assert!(record(NOW).is_none(), "its client has never flushed");
+    let flush = rig.cache.begin_record_flush(NOW).expect("the write has a record");
+    assert!(record(NOW + Duration::from_millis(50)).is_none());
+    let sent = record(NOW + Duration::from_millis(49)).expect("it is due");
+    assert_eq!((sent.segments.len(), sent.segments[0].len, sent.until), (1, 2 * B, UNTIL));
+    assert!(rig.cache.drain(|access| access.is_write).now_or_never().is_none());
+    assert_eq!(rig.cache.writes_to(&(0..SIZE)), 0);
+    drop(sent);
+    assert!(record(NOW).expect("it is sent again").complete());
+    assert_eq!((flush.step(), rig.cache.is_in_use()), (FlushStep::FlushLun, false));
+    assert_eq!([NOW, UNTIL].map(|now| rig.cache.may_flush_records(now)), [true, false]);
+
+    rig.write(B..2 * B);
+    rig.cache.note_flush(UNTIL);
+    assert!(record(UNTIL).is_none(), "the lease has expired");
+    let later = NOW + Duration::from_secs(1);
+    rig.cache.note_flush(later);
+    assert!(record(later).is_some());
+    rig.cache.lock().terms.may_flush = false;
+    assert!(!rig.cache.may_flush_records(NOW));
+}
+
+#[test]
+fn a_recorded_write_beside_a_plain_one_to_its_bytes_needs_a_commit() {
+    for (plain, needs_commit) in [(0..B, false), (B..2 * B, true), (65 * B..66 * B, false)] {
+        let rig = Rig::new(8);
+        open_log(&rig.log, 64);
+        rig.load(0, whole_run(u64::MAX), true);
+        rig.load(1, whole_run(2), true);
+        let _reading = rig.cache.begin(B..2 * B, false, NOW).expect("it is cached");
+        let _writing = rig.begin(plain.clone());
+        rig.write(60 * B..65 * B);
+        rig.write(B..2 * B);
+        assert_eq!(rig.cache.begin_record_flush(NOW).is_none(), needs_commit, "{plain:?}");
+    }
 }

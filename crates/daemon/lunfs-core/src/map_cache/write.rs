@@ -20,7 +20,7 @@ use super::region::{OwnBlocks, Region};
 use super::{CachedIo, FileIo, MapCache, Route, State, are_aligned};
 use crate::env::Instant;
 use crate::log_buffer::layout::EntryKind;
-use crate::log_buffer::{Entry, LogBuffer, Space};
+use crate::log_buffer::{Entry, LogBuffer, SentRecord, Space};
 use crate::placement::{Layout, Placement};
 use crate::units::{EXTENT, ExtentRange, REGION, block_range, extent_ranges};
 
@@ -33,6 +33,8 @@ pub(crate) struct WriteTerms {
     pub log: Option<Arc<LogBuffer>>,
     /// Writes may add entries to that log, and change the map.
     pub may_log: bool,
+    /// A flush of the LUN counts without the core (R43).
+    pub may_flush: bool,
 }
 
 /// What the writes of a cache have changed in an extent, unknown to the core.
@@ -95,7 +97,8 @@ impl MapCache {
         (state.last_write, state.is_logging) = (now, logged.is_some());
         let (access, until) = (FileIo { range, is_write: true }, state.writes_until);
         state.list(&access, &segments);
-        Route::Cached(CachedIo { segments, until, access, logged, cache: Arc::clone(self) })
+        let cache = Arc::clone(self);
+        Route::Cached(CachedIo { segments, until, access, logged, record: None, cache })
     }
 
     fn prepare_write(
@@ -235,7 +238,9 @@ impl CachedIo {
         };
         assert!(logged.entry.is_none(), "a write has one entry");
         logged.entry = space.begin(EntryKind::Write, start, end - start);
-        logged.entry.is_some()
+        // This write is one of them.
+        let has_rival = || self.cache.writes_to(&(start..end)) > 1;
+        logged.entry.as_ref().inspect(|entry| entry.check_rivals(has_rival)).is_some()
     }
 
     /// Both steps, for data that lies elsewhere.
@@ -249,6 +254,7 @@ impl CachedIo {
     /// Ends I/O that the LUN has completed. `false`: it must be repeated through the core.
     #[must_use]
     pub(crate) fn complete(mut self) -> bool {
+        self.record.take().into_iter().for_each(SentRecord::complete);
         let Some(LoggedWrite { entry, is_first, .. }) = self.logged.take() else { return true };
         let entry = entry.expect("R23: a logged write has its entry");
         let Range { start, end } = self.access.range;

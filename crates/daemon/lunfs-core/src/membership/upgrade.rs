@@ -67,7 +67,7 @@ impl Progress {
 /// Why a slot keeps an upgrade from completing, from least to most serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
-    /// Its host has yet to seal it, or to be recovered.
+    /// Its host has yet to seal it, to show its version, or to be recovered.
     UnsealedHost,
     /// The upgrading host has yet to seal it.
     UnsealedFree,
@@ -98,6 +98,10 @@ fn obstacle(slot: Option<&Heartbeat>, Demand { feature, needs_seal }: Demand) ->
     let lacks_seal = needs_seal && slot.seal < Some(feature);
     match slot.state {
         HeartbeatState::Free => lacks_seal.then_some(Obstacle::UnsealedFree),
+        // Only its first live heartbeat proves that a joining host is not of 0.6.0.
+        _ if !slot.knows(feature) && slot.progress == 0 && slot.manages_sockets() => {
+            Some(Obstacle::UnsealedHost)
+        }
         HeartbeatState::Live if !slot.knows(feature) => Some(Obstacle::OlderLiveHost),
         _ if !slot.knows(feature) => Some(Obstacle::OlderHost),
         _ => lacks_seal.then_some(Obstacle::UnsealedHost),
@@ -148,7 +152,9 @@ fn refusal(seen: &[SlotReading], demand: Demand, state: Upgrade) -> Error {
 }
 
 fn ensure_no_older_host_in(seen: &[SlotReading], state: Upgrade) -> Result<()> {
-    worst_obstacle(seen, Demand::NEWEST)
+    let worst = worst_obstacle(seen, Demand::NEWEST);
+    worst
+        .filter(|worst| *worst > Obstacle::UnsealedHost)
         .map_or(Ok(()), |_| Err(refusal(seen, Demand::NEWEST, state)))
 }
 
@@ -345,6 +351,17 @@ mod tests {
             let of = |feature, needs_seal| obstacle(Some(&slot), Demand { feature, needs_seal });
             assert_eq!([false, true].map(|seals| of(Feature::Anchors, seals)), expected);
             assert_eq!(of(Feature::Subextents, true), None);
+        }
+        let run = Heartbeat::new_run([0; 16]);
+        let free = Heartbeat::free(SlotNo(1), Incarnation(1), 0);
+        // The second is a host of 0.6.0 whose random bytes look like those of a later one.
+        for (state, progress, expected) in [
+            (Joining, 0, Some(UnsealedHost)),
+            (Live, 9, Some(OlderLiveHost)),
+            (Live, Heartbeat::FIRST_PROGRESS, None),
+        ] {
+            let slot = Heartbeat { state, run, progress, ..free.clone() };
+            assert_eq!(obstacle(Some(&slot), Demand::NEWEST), expected);
         }
         assert_eq!(obstacle(None, Demand::NEWEST), Some(Obstacle::Damaged));
     }

@@ -179,6 +179,7 @@ impl Disks {
         self.files.admit(source, Operation::Clone).await?;
         let new = &self.clone_of(source, new).await?;
         self.inodes.write_back_all(&guards).await?;
+        self.inodes.close_flush_logs_of(&guards).await?;
         let mut tx = self.store.begin(2 * IMAGES, Purpose::New).await?;
         let switch = self.freeze_in(&mut tx, source, top, None).await?;
         let contents =

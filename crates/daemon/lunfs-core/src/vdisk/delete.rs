@@ -9,6 +9,7 @@ use lunfs_format::{FileKind, Inode};
 use lunfs_rules::disk_state::Operation;
 
 use super::Disks;
+use crate::chain::take_guard;
 use crate::error::{Error, Kind, Result};
 use crate::store::allocate::Purpose;
 use crate::types::FileId;
@@ -49,7 +50,9 @@ impl Disks {
 
     /// Returns `false` if a snapshot was created meanwhile.
     async fn drop_top(&self, disk: FileId) -> Result<bool> {
-        let (guard, id, top) = self.chains.lock_disk(disk).await?;
+        let (mut guards, tops) = self.chains.lock_disks_unreplayed(&[disk], &[]).await?;
+        let guard = take_guard(&mut guards, disk)?;
+        let id = tops[0];
         ensure_unlinked(disk, &self.inodes.current(disk))?;
         if self.chains.first_snapshot(disk).await?.is_some() {
             return Ok(false);
@@ -68,7 +71,7 @@ impl Disks {
         tx.put_inode(disk.addr, inode);
         tx.put_inode(id.addr, layer.clone());
         tx.finish().await?;
-        drop((guard, top));
+        drop((guard, guards));
         self.reap_if_unused(id, &layer);
         if let Some(record) = source {
             self.release_source_soon(record);

@@ -25,6 +25,13 @@ use crate::types::{Boxed, FileId};
 /// Journal images: the disk, both tops and the snapshot's layer.
 const IMAGES: u64 = 8;
 
+/// Whether the current bytes of a disk matter, and so its flush log must be replayed (R53).
+#[derive(Clone, Copy)]
+pub(super) enum Top {
+    Needed,
+    Ignored,
+}
+
 impl Disks {
     /// Reverts a disk to a snapshot. Later writes survive only in later snapshots. Durable on
     /// return.
@@ -40,7 +47,7 @@ impl Disks {
     }
 
     async fn roll_back(&self, disk: FileId, name: &[u8], operation: Operation) -> Result<()> {
-        let (mut guards, top, below) = self.lock_snapshot(disk, name).await?;
+        let (mut guards, top, below) = self.lock_snapshot(disk, name, Top::Ignored).await?;
         self.files.admit(disk, operation).await?;
         let (of_disk, of_top) = (take_guard(&mut guards, disk)?, take_guard(&mut guards, top)?);
         self.chains.prepare_change([&of_disk, &of_top], Effect::Cut(0)).await?;
@@ -62,10 +69,15 @@ impl Disks {
         &self,
         disk: FileId,
         name: &[u8],
+        top: Top,
     ) -> Result<(Vec<WriteGuard>, FileId, FileId)> {
         loop {
             let layer = self.layer_of(disk, name).await?;
-            let (guards, top) = match self.chains.lock_disk_and(disk, Some(layer.into())).await {
+            let locked = match top {
+                Top::Needed => self.chains.lock_disks(&[disk], &[layer.into()]).await,
+                Top::Ignored => self.chains.lock_disks_unreplayed(&[disk], &[layer.into()]).await,
+            };
+            let (guards, tops) = match locked {
                 Err(e) if e.kind == Kind::Stale => {
                     self.ensure_not_dangling(disk, name, layer).await?;
                     continue;
@@ -73,7 +85,7 @@ impl Disks {
                 held => held?,
             };
             if self.find_snapshot(disk, name).await?.is_some_and(|found| found.layer == layer) {
-                return Ok((guards, top, layer.into()));
+                return Ok((guards, tops[0], layer.into()));
             }
         }
     }

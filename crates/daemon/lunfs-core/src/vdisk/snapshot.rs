@@ -17,6 +17,7 @@ use lunfs_rules::disk_state::{Condition, Fact, Operation};
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 
 use super::Disks;
+use super::rollback::Top;
 use crate::chain::{ancestors, decode_snapshot, snapshot_table, take_guard};
 use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
@@ -109,6 +110,7 @@ impl Disks {
         self.inodes.write_back_all(&guards).await?;
         // Acknowledged writes must be in the maps before the freeze.
         self.inodes.write_back_all(&old).await?;
+        self.inodes.close_flush_logs_of(&old).await?;
         self.add_tops(all, &tops, created).await?;
         // After a crash before this release, this host still holds all locks and replay creates all
         // snapshots or none. After it, no journal image applies to the old tops.
@@ -149,6 +151,7 @@ impl Disks {
         assert_eq!(self.inodes.current_ref(disk).top, Some(old.into()), "only the top is frozen");
         let mut inode = self.inodes.current(disk);
         let mut frozen = self.inodes.current(old);
+        assert!(frozen.layer.flush_log.is_none(), "R53: a frozen layer has all its writes");
         self.count_depth(old, &mut frozen).await?;
         let made = self.store.reserve(2, Purpose::New).await?;
         let new = FileId { addr: made.start, birth: made.birth };
@@ -243,7 +246,7 @@ impl Disks {
     pub fn check_snapshot<'a>(&'a self, disk: FileId, name: &'a [u8]) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
             let _operation = self.lifecycle.operation()?;
-            let (_guards, top, _) = self.lock_snapshot(disk, name).await?;
+            let (_guards, top, _) = self.lock_snapshot(disk, name, Top::Ignored).await?;
             self.chains.release_borrowed_soon(disk);
             self.admit_deletion(disk, Some(top), name, Operation::DeleteSnapshot).await
         })

@@ -53,6 +53,8 @@ pub struct DiskStatus {
     pub size: u64,
     /// The blocks of its top and its snapshot table.
     pub blocks: u64,
+    /// The blocks of its flush log.
+    pub flush_log: u64,
     /// The host that writes it, unless that is known to have ended.
     pub user: Option<Holder>,
     /// Its space stays allocated.
@@ -158,6 +160,7 @@ impl Disks {
         Ok(DiskStatus {
             size: top.size,
             blocks: relative.inode.blocks.saturating_add(top.blocks).saturating_add_signed(pending),
+            flush_log: top.layer.flush_log.map_or(0, |log| log.blocks.into()),
             user: relative.inode.user.filter(|user| !self.members.has_ended(*user)),
             is_thick: relative.is_thick,
             is_incomplete,

@@ -167,6 +167,7 @@ impl Disks {
     /// The caller holds the guards of the disk and this top, and has written that back.
     pub(super) async fn top_version(&self, top: FileId) -> Result<LockedVersion> {
         self.locks.assert_guarded(top);
+        assert!(self.inodes.abandoned_flush_log(top).is_none(), "R53: its map has all its writes");
         let chain = self.chains.chain_with_top(top).await?;
         Ok(LockedVersion { chain, size: self.inodes.current(top).size, origin: None })
     }

@@ -54,6 +54,8 @@ impl Server {
             // Computed without hysteresis, so it may differ from the last log entry.
             fullness: space.map(|space| Level::Enough.next(&space).into()),
             blocks_freeing,
+            blocks_in_flush_logs: (volume.inodes.permits_flush_logs())
+                .then(|| volume.inodes.flush_log_blocks_in_use()),
             unmap_unit: volume.store.unmap_unit().ok(),
             unmap_refusal: volume.store.unmap_unit().err(),
             offload: Some(volume.data.has_offload_option.get()),

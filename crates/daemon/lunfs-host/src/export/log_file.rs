@@ -125,6 +125,12 @@ impl LogFile for Log {
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to.as_ptr(), bytes.len()) };
     }
 
+    fn copy(&self, at: u64, bytes: &mut [u8]) {
+        let from = self.mapping().address(at, bytes.len());
+        // SAFETY: the range is allocated, and nothing writes it.
+        unsafe { ptr::copy_nonoverlapping(from.as_ptr(), bytes.as_mut_ptr(), bytes.len()) };
+    }
+
     fn publish(&self, at: u64, word: u64) {
         assert!(at.is_multiple_of(8));
         // SAFETY: the word is aligned and allocated, and the caller alone uses it.

@@ -78,6 +78,7 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
         ("allocated", Some(reply.allocated)),
         ("for snapshots", reply.kept),
         ("shared", reply.shared_max),
+        ("flush log", reply.flush_log.filter(|bytes| *bytes > 0)),
         ("freeing", reply.freeing.filter(|bytes| *bytes > 0)),
     ] {
         if let Some(bytes) = bytes {

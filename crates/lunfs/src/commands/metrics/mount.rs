@@ -96,6 +96,12 @@ pub const DEFINITIONS: &[Definition] = &[
     ("lunfs_freeing_bytes", Gauge, "Deleted data that this host has yet to free.", |status| {
         status.space.iter().filter_map(|space| space.freeing).map(Sample::count).collect()
     }),
+    ("lunfs_flush_log_bytes", Gauge, "Space of the flush logs of this host.", |status| {
+        status.space.iter().filter_map(|space| space.flush_logs).map(Sample::count).collect()
+    }),
+    ("lunfs_flushes_by_record", Counter, "Flushes that needed no commit.", |status| {
+        one(status.counters.flushes_by_record.unwrap_or(0))
+    }),
     (
         "lunfs_space_lagging",
         Gauge,

@@ -84,6 +84,8 @@ pub struct MountOptions {
     pub discards: bool,
     /// The storage may be asked to zero ahead of guests.
     pub offload: bool,
+    /// Disks that flush often get a flush log.
+    pub flush_logs: bool,
     /// Bytes for cached maps.
     pub map_cache: Option<u64>,
     /// How often a fenced host tries to mount again.
@@ -107,6 +109,7 @@ impl MountOptions {
             allow_unsafe_locking: false,
             discards: true,
             offload: false,
+            flush_logs: true,
             map_cache: None,
             rejoin: ATTEMPTS_DEFAULT,
         };
@@ -128,6 +131,8 @@ impl MountOptions {
             self.nonempty = true;
         } else if matches!(option, "discard" | "nodiscard") {
             self.discards = option == "discard";
+        } else if matches!(option, "flush-logs" | "no-flush-logs") {
+            self.flush_logs = option == "flush-logs";
         } else if option == "offload" {
             self.offload = true;
         } else if let Some(size) = value("map-cache=") {
@@ -159,7 +164,7 @@ impl MountOptions {
                 Invalid,
                 "the mount option {option:?} is not known; nothing was done. Known options: \
                  host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, \
-                 offload, map-cache=, rejoin=, remount, {}",
+                 no-flush-logs, offload, map-cache=, rejoin=, remount, {}",
                 known.join(", ")
             );
         }
@@ -184,6 +189,9 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     let info = || location::call(mount, request::Info);
     if !options.discards && info()?.mount.unmap_unit.is_some() {
         refuse!(Unsupported, "nodiscard cannot be set while it is mounted; nothing was done");
+    }
+    if !options.flush_logs && info()?.mount.blocks_in_flush_logs.is_some() {
+        refuse!(Unsupported, "no-flush-logs cannot be set while it is mounted; nothing was done");
     }
     if options.offload && info()?.mount.offload != Some(true) {
         refuse!(Unsupported, "offload cannot be set while it is mounted; nothing was done");

@@ -105,7 +105,8 @@ export function space({ status, survey }) {
       el("small", "", `${Math.ceil(100 - (100 * space.available) / space.total)} % of ${bytes(space.total)} taken`)),
     el("div", `bar ${tone}`, parts.map(([kind, size]) => segment(kind, size / space.total))),
     el("div", `legend dim ${tone}`, parts.map(([kind, size, bound, label, title]) => Object.assign(el("span", "", el("i", kind), `${bound}${bytes(size)} ${label}`), { title })),
-      space.freeing > 0 && el("span", "", `${bytes(space.freeing)} being freed`)),
+      space.freeing > 0 && el("span", "", `${bytes(space.freeing)} being freed`),
+      space.flush_logs > 0 && el("span", "", `${bytes(space.flush_logs)} in flush logs`)),
     el("div", "row dim", el("span", "", growth(status)), files.length > 0 && el("span", "", `${atLeast}${bytes(sum(files, "size"))} provisioned`)),
   ];
 }

@@ -125,6 +125,18 @@ record! {
         #[key(optional)]
         #[unit(count)]
         pub groups_read: Option<u64>,
+        /// Flush logs that disks were given. Absent for older daemons.
+        #[key(optional)]
+        #[unit(count)]
+        pub flush_logs_opened: Option<u64>,
+        /// Flushes of guests that such a log has spared a commit. Absent for older daemons.
+        #[key(optional)]
+        #[unit(count)]
+        pub flushes_by_record: Option<u64>,
+        /// Writes that were replayed from the flush logs of dead hosts. Absent for older daemons.
+        #[key(optional)]
+        #[unit(count)]
+        pub flush_log_writes_replayed: Option<u64>,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,

@@ -46,6 +46,10 @@ record! {
         #[key(optional)]
         #[unit(bytes)]
         pub freeing: Option<u64>,
+        /// The space of its flush log, which no other figure counts; absent with older daemons.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub flush_log: Option<u64>,
         /// Its space stays allocated (`disk provision`); absent with older daemons.
         #[key(optional)]
         pub thick: Option<bool>,
@@ -205,6 +209,10 @@ record! {
         #[key(optional)]
         #[unit(bytes)]
         pub freeing: Option<u64>,
+        /// The space of its flush log, which no other figure counts; absent with older daemons.
+        #[key(optional)]
+        #[unit(bytes)]
+        pub flush_log: Option<u64>,
         /// Its space stays allocated (`disk provision`); absent with older daemons.
         #[key(optional)]
         pub thick: Option<bool>,

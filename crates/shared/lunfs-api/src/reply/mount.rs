@@ -168,6 +168,10 @@ record! {
         /// Used space of deleted files and disks that this host has yet to free; null if unknown.
         #[unit(blocks)]
         pub blocks_freeing: Option<u64>,
+        /// Used space of the flush logs that this host writes; absent if it gives disks none.
+        #[key(optional)]
+        #[unit(blocks)]
+        pub blocks_in_flush_logs: Option<u64>,
     }
 
     /// The state of a LUN that several machines share.

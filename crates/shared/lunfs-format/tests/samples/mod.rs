@@ -226,6 +226,7 @@ pub fn layer() -> Inode {
         parent_birth: 0,
         layer: Layer {
             filled: None,
+            flush_log: None,
             frozen: true,
             below: Some(LayerRef { addr: BlockNo(2064), birth: 8 }),
             visible: 1 << 40,
@@ -239,6 +240,22 @@ pub fn layer() -> Inode {
         content: Content::Tree(Tree::Root(BlockNo(7000))),
         xattrs: Tree::Empty,
         ..directory()
+    }
+}
+
+pub fn top_with_flush_log() -> Inode {
+    let flush_log = Some(FlushLog { at: BlockNo(70_016), blocks: 8192, start: 1 << 60 | 77 });
+    Inode { layer: Layer { frozen: false, flush_log, ..layer().layer }, ..layer() }
+}
+
+pub fn flush_record() -> FlushRecord {
+    FlushRecord {
+        layer: LayerRef { addr: BlockNo(2050), birth: 4 },
+        position: 1 << 60 | 77,
+        flushed: 1 << 60 | 70,
+        blocks: 4,
+        writes: vec![512..1024, 1 << 40..(1 << 40) + 8192],
+        data_checksum: 0x1234_5678,
     }
 }
 

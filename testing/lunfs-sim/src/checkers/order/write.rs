@@ -105,6 +105,7 @@ fn purpose(submission: &Submission<'_>, at: BlockNo, me: Holder, view: &View) ->
     let first = &submission.data[..submission.data.len().min(BLOCK)];
     let Ok(header) = peek_header(first) else { return Purpose::Data };
     match header.kind {
+        kind::FLUSH_RECORD => Purpose::Data,
         kind::LOCK => Purpose::NewLock,
         kind::JOURNAL_HEADER => JournalHeader::decode(first, view.layout.volume, at)
             .map_or(Purpose::Initialise, |header| Purpose::Tail(header.tail_sequence)),

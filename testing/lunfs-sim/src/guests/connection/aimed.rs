@@ -19,7 +19,7 @@ impl Connection<'_> {
             self.write_beyond_end().await;
         } else if is_due(Aim::TrimBesideWrite, 30) {
             self.trim_beside_write().await;
-        } else if is_due(Aim::OverlappingWrites, 10) {
+        } else if is_due(Aim::OverlappingWrites, 10) || is_due(Aim::FlushLog, 4) {
             self.overlap_beside_write().await;
         } else if is_due(Aim::LateAnchoredWrite, 20) && self.is_without_locks() {
             self.die_in_write().await;

@@ -214,6 +214,7 @@ impl RedoLog {
     /// Drops the entries that a successful flush covers. `change`: the change time that it has made
     /// durable. After an error the entries stay.
     pub fn flushed(&self, flush: Flush, change: Option<u64>) -> Result<()> {
+        let flush = self.buffer.extend_flush(flush);
         let mut state = self.state.borrow_mut();
         let change = change.unwrap_or(state.header.durable_ctime);
         let is_known = std::mem::replace(&mut state.header.durable_ctime, change) == change;

@@ -68,15 +68,29 @@ impl Store {
     /// Runs an operation of an unprivileged user, without access to root's reserve. Tasks that it
     /// spawns are not restricted.
     pub async fn for_user<T>(&self, operation: impl Future<Output = T>) -> T {
+        self.for_caller(true, operation).await
+    }
+
+    /// Runs a part of an operation with access to root's reserve.
+    pub(crate) async fn for_root<T>(&self, operation: impl Future<Output = T>) -> T {
+        self.for_caller(false, operation).await
+    }
+
+    async fn for_caller<T>(&self, is_user: bool, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         poll_fn(|context| {
             // Set per poll, because other operations run in between.
-            let before = self.is_for_user.replace(true);
+            let before = self.is_for_user.replace(is_user);
             let polled = operation.as_mut().poll(context);
             self.is_for_user.set(before);
             polled
         })
         .await
+    }
+
+    /// The blocks that any user could get, as far as this host knows.
+    pub(crate) fn available_blocks(&self) -> u64 {
+        self.alloc.borrow().summary.totals().for_users
     }
 
     /// The extents that a file may have pending, each of which may split a node of its map.

@@ -56,6 +56,8 @@ impl Disks {
         }
         let was_top = !self.inodes.current_ref(gone).layer.frozen;
         if was_top {
+            // R53: its records name the old top.
+            self.inodes.close_flush_logs_of(&removal.exclusion.guards).await?;
             // A later `fsync` sees only the new top, so flush the overwrites of the old one. The
             // guest will write directly to the new top, so commit: a crash must not map a block to
             // its old location.

@@ -24,6 +24,7 @@ use crate::store::tree;
 use crate::types::{Attr, Boxed, FileId, NewFile};
 use crate::vdisk::Disks;
 use crate::vdisk::create::NewDisk;
+use crate::vdisk::rollback::Top;
 use crate::vdisk::snapshot::SNAPSHOTS_INLINE;
 use crate::vdisk::version::LockedVersion;
 
@@ -203,7 +204,7 @@ impl Disks {
     }
 
     async fn replace_data(&self, disk: FileId, name: &[u8], probed: &Probed<'_>) -> Result<Base> {
-        let (guards, top, below) = self.lock_snapshot(disk, name).await?;
+        let (guards, top, below) = self.lock_snapshot(disk, name, Top::Needed).await?;
         // A writer that comes later finds the same contents.
         self.files.admit(disk, Operation::Archive).await?;
         if self.held_snapshots(disk).await?.len() > 1 {

@@ -12,7 +12,7 @@
 use std::io;
 
 use lunfs_core::env::{Instant, IoError};
-use lunfs_core::{CachedIo, DirectEnd, FileIo, Route, Segment};
+use lunfs_core::{CachedIo, DirectEnd, FileIo, RECORDED_MAX, Route, Segment};
 use lunfs_sys::boottime;
 
 use super::in_flight::ActiveRequest;
@@ -22,9 +22,6 @@ use super::runs::{RequestMemory, runs};
 use super::uring::{GuestUring, Vector};
 use crate::export::file::DIRECT_MAX;
 use crate::export::log_file::LogMemory;
-
-/// The least write that is copied into the redo log after its submission.
-const LATE_COPY_MIN: usize = 64 << 10;
 
 /// Permission for direct I/O.
 #[derive(Debug)]
@@ -117,18 +114,25 @@ impl<R: GuestRequest> Pipeline<R> {
         // Handle all of them even if one fails, because a later one may be in doubt.
         let outcomes: Vec<_> =
             completed.into_iter().map(|(tag, errors)| self.finish_direct(tag, &errors)).collect();
-        outcomes.into_iter().collect()
+        outcomes.into_iter().collect::<io::Result<()>>()?;
+        self.advance_flushes();
+        Ok(())
     }
 
     fn finish_direct(&mut self, tag: usize, errors: &[IoError]) -> io::Result<()> {
+        if self.records.has(tag) {
+            return match self.end_record(tag, errors) {
+                DirectEnd::InDoubt(_) => Err(io::ErrorKind::ConnectionAborted.into()),
+                DirectEnd::Complete | DirectEnd::Repeat => Ok(()),
+            };
+        }
         let is_write = matches!(self.in_flight.get(tag).action, Action::Write { .. });
         match self.end_direct(tag, errors) {
             // Disconnect, as for `Reply::Stopped`.
             DirectEnd::InDoubt(_) => Err(io::ErrorKind::ConnectionAborted.into()),
             DirectEnd::Repeat => self.fall_back_to_copying(tag),
             DirectEnd::Complete if is_write && self.in_flight.get(tag).is_durable => {
-                self.flush(tag);
-                Ok(())
+                self.flush(tag)
             }
             DirectEnd::Complete => {
                 self.finish(tag, Ok(Vec::new()));
@@ -174,7 +178,10 @@ impl<R: GuestRequest> Pipeline<R> {
     pub(super) fn drain_direct(&mut self) -> bool {
         if self.uring.as_mut().is_some_and(GuestUring::has_completions) {
             for (tag, errors) in self.uring.as_mut().map(GuestUring::reap).unwrap_or_default() {
-                self.end_direct(tag, &errors);
+                match self.records.has(tag) {
+                    true => self.end_record(tag, &errors),
+                    false => self.end_direct(tag, &errors),
+                };
             }
         }
         self.uring.as_ref().is_none_or(GuestUring::is_idle)
@@ -187,7 +194,7 @@ impl<R: GuestRequest> ActiveRequest<R> {
         if self.in_log.is_none() {
             self.in_log = write.reserve().map(LogMemory);
             self.is_log_empty = self.in_log.is_some();
-            if self.in_log.as_ref().is_some_and(|memory| memory.len() < LATE_COPY_MIN) {
+            if self.in_log.as_ref().is_some_and(|memory| memory.len() as u64 <= RECORDED_MAX) {
                 self.fill_log()?;
             }
         }

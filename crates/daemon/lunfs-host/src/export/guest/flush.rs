@@ -1,4 +1,5 @@
-//! A flush that bypasses the core thread, while the file is clean (R43).
+//! A flush that bypasses the core thread, while the file is clean (R43), or has a record for each
+//! unflushed change (R51).
 //!
 //! | LUN | the flush runs on |
 //! |---|---|
@@ -7,6 +8,7 @@
 //!
 //! One that does not count is repeated through the core, which reports any failure.
 
+use std::io;
 use std::sync::Arc;
 
 use lunfs_sys::boottime;
@@ -33,12 +35,22 @@ impl Flusher {
 
 impl<R: GuestRequest> Pipeline<R> {
     /// Ends a request with a flush.
-    pub(super) fn flush(&mut self, tag: usize) {
+    pub(super) fn flush(&mut self, tag: usize) -> io::Result<()> {
         let (cache, now) = (&self.mailbox.cache, boottime());
-        let Some(flusher) = self.flusher.as_mut().filter(|_| cache.is_clean(now)) else {
-            return self.end_flush(tag, false);
-        };
-        let is_first = cache.note_flush(now);
+        if cache.is_clean(now) {
+            self.flush_lun(tag);
+        } else if let Some(flush) = cache.begin_record_flush(now) {
+            self.in_flight.get_mut(tag).record_flush = Some(flush);
+            self.await_records(tag)?;
+        } else {
+            self.end_flush(tag, false);
+        }
+        Ok(())
+    }
+
+    pub(super) fn flush_lun(&mut self, tag: usize) {
+        let Some(flusher) = self.flusher.as_mut() else { return self.end_flush(tag, false) };
+        let is_first = self.mailbox.cache.note_flush(boottime());
         if is_first {
             flusher.has_cache = flusher.source.has_write_cache();
         }
@@ -56,6 +68,10 @@ impl<R: GuestRequest> Pipeline<R> {
     }
 
     pub(super) fn end_flush(&mut self, tag: usize, has_counted: bool) {
+        if let Some(flush) = self.in_flight.get_mut(tag).record_flush.take().filter(|_| has_counted)
+        {
+            flush.finish();
+        }
         match has_counted {
             true => self.finish(tag, Ok(Vec::new())),
             false => self.send(Command::Io(tag, Op::Flush)),

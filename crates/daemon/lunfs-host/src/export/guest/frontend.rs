@@ -59,8 +59,8 @@ impl<F: Frontend> Connection for Served<F> {
     }
 
     fn awaited(&self) -> Awaited {
-        let Pipeline { in_flight, uring, .. } = self.frontend.pipeline();
-        match in_flight.count() {
+        let Pipeline { in_flight, records, uring, .. } = self.frontend.pipeline();
+        match in_flight.count() + records.count() - records.waiting() {
             0 if self.frontend.has_timer() => Awaited::Timer,
             0 => Awaited::Client,
             count if count > uring.as_ref().map_or(0, GuestUring::count) => Awaited::Core,

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use lunfs_core::RecordFlush;
+
 use super::direct::Permit;
 use super::pipeline::Action;
 use crate::export::log_file::LogMemory;
@@ -28,6 +30,8 @@ pub struct ActiveRequest<R> {
     pub in_log: Option<LogMemory>,
     /// That memory has yet to get the data, and the LUN writes from the memory of `request`.
     pub is_log_empty: bool,
+    /// Set for a flush that relies on records.
+    pub record_flush: Option<RecordFlush>,
 }
 
 /// The requests in flight, indexed by tag.

@@ -24,6 +24,7 @@ mod in_flight;
 mod mailbox;
 mod pipeline;
 mod pool;
+mod records;
 mod runs;
 mod thread;
 mod uring;

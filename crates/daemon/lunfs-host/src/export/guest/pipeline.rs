@@ -24,6 +24,7 @@ use super::direct::io_range;
 use super::flush::Flusher;
 use super::in_flight::{ActiveRequest, COPIED_MAX, InFlight};
 use super::mailbox::{Command, Failure, Mailbox, Op, Outcome, Reply};
+use super::records::Records;
 use super::uring::{GuestUring, Vector};
 use crate::export::counts::IoKind;
 use crate::export::file::PIECE;
@@ -87,11 +88,12 @@ pub struct Finished<R> {
 pub struct Pipeline<R: GuestRequest> {
     pub mailbox: Arc<Mailbox<R>>,
     commands: UnboundedSender<Command<R>>,
-    /// `None` if direct I/O is unavailable. Dropped before the memory and permits in `in_flight`.
+    /// `None` if direct I/O is unavailable. Dropped before the memory and permits below.
     pub(super) uring: Option<GuestUring>,
     /// `None`: the core executes all flushes.
     pub(super) flusher: Option<Flusher>,
     pub(super) in_flight: InFlight<R>,
+    pub(super) records: Records,
     finished: VecDeque<Finished<R>>,
     /// A write has got an entry in the redo log since the last `submit`.
     pub(super) has_logged: bool,
@@ -103,8 +105,8 @@ impl<R: GuestRequest> Pipeline<R> {
         commands: UnboundedSender<Command<R>>,
         uring: Option<GuestUring>,
     ) -> Pipeline<R> {
-        let (in_flight, finished) = Default::default();
-        Pipeline { mailbox, commands, uring, flusher: None, in_flight, finished, has_logged: false }
+        let (flusher, in_flight, records, finished, has_logged) = Default::default();
+        Pipeline { mailbox, commands, uring, flusher, in_flight, records, finished, has_logged }
     }
 
     pub(super) fn with_flusher(self, flusher: Flusher) -> Pipeline<R> {
@@ -123,7 +125,7 @@ impl<R: GuestRequest> Pipeline<R> {
 
     /// Whether a permit may be held or on its way.
     pub fn has_direct(&self) -> bool {
-        self.in_flight.direct > 0
+        self.in_flight.direct + self.records.count() > 0
     }
 
     /// Copies all requests from now on.
@@ -165,6 +167,7 @@ impl<R: GuestRequest> Pipeline<R> {
             permit: None,
             in_log,
             is_log_empty: false,
+            record_flush: None,
         };
         let tag = self.in_flight.add(active);
         if is_direct { self.try_direct(tag) } else { self.forward_to_core(tag) }
@@ -172,8 +175,12 @@ impl<R: GuestRequest> Pipeline<R> {
 
     /// Submits the direct I/O that has started since the last call, as one batch.
     pub fn submit(&mut self) -> io::Result<()> {
+        let has_logged = std::mem::take(&mut self.has_logged);
+        if has_logged {
+            self.queue_records()?;
+        }
         self.uring.as_mut().map_or(Ok(()), GuestUring::submit)?;
-        if std::mem::take(&mut self.has_logged) {
+        if has_logged {
             self.mailbox.cache.grow_log_ahead();
         }
         Ok(())
@@ -205,10 +212,7 @@ impl<R: GuestRequest> Pipeline<R> {
         let active = self.in_flight.get_mut(tag);
         let is_durable = active.is_durable;
         let (op, bytes) = match active.action {
-            Action::Flush => {
-                self.flush(tag);
-                return Ok(());
-            }
+            Action::Flush => return self.flush(tag),
             Action::Read { at, len } => (Op::Read { at, len }, len),
             Action::Write { at, len } => {
                 let pieces = match active.in_log.take().filter(|_| !active.is_log_empty) {

@@ -272,6 +272,7 @@ impl Watch {
                 available: bytes(space.available),
                 fullness: fullness.into(),
                 freeing: freeing.map(bytes),
+                flush_logs: Some(bytes(volume.inodes.flush_log_blocks_in_use())),
                 lags_behind: self.hosts_without_entry(),
             }),
             hosts: self.hosts.borrow().list(),
@@ -348,8 +349,10 @@ fn report_path(Path { device, state, is_up }: Path, up: usize) {
 /// How far the volume with this superblock has been upgraded.
 pub fn upgrade_state(superblock: &Superblock) -> UpgradeState {
     match superblock.upgrade() {
-        Upgrade::Original | Upgrade::Subextents => UpgradeState::Available,
-        Upgrade::SubextentsBegun | Upgrade::AnchorsBegun => UpgradeState::Begun,
+        Upgrade::Original | Upgrade::Subextents | Upgrade::Anchors => UpgradeState::Available,
+        Upgrade::SubextentsBegun | Upgrade::AnchorsBegun | Upgrade::FlushLogsBegun => {
+            UpgradeState::Begun
+        }
         Upgrade::Complete => UpgradeState::Complete,
     }
 }
