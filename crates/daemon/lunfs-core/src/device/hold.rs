@@ -103,7 +103,7 @@ impl Device {
     /// Waits until no write is in flight; the gate must be held. Self-fences if that is unknowable.
     pub async fn drain_writes(&self) -> Result<()> {
         assert!(self.is_held(), "writes drain only behind a closed gate");
-        self.map_caches.drain_writes(&(0..u64::MAX)).await;
+        self.map_caches.drain_all_writes().await;
         let writes = &self.hold.writes;
         loop {
             let drained = writes.drained.notified();

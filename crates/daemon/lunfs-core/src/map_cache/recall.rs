@@ -79,6 +79,13 @@ impl MapCaches {
             cache.drain(|access| access.writes_to(to)).await;
         }
     }
+
+    /// Waits for every write to the LUN. That of a record lies in no range of its file.
+    pub async fn drain_all_writes(&self) {
+        for cache in self.all() {
+            cache.drain(|access| access.is_write).await;
+        }
+    }
 }
 
 #[cfg(test)]

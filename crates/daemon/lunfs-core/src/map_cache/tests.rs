@@ -315,6 +315,20 @@ fn an_anchored_disk_takes_whole_sectors_under_its_lease_and_is_drained_of_writes
 }
 
 #[test]
+fn a_registration_waits_for_a_record_in_flight() {
+    let rig = Rig::new(8);
+    let caches = MapCaches::default();
+    caches.add(&rig.cache);
+    open_log(&rig.log, 64);
+    rig.write(0..B);
+    rig.cache.note_flush(NOW);
+    let (record, _) = rig.cache.begin_record(NOW, |len| vec![0; len]).expect("it is due");
+    assert_eq!(caches.drain_all_writes().now_or_never(), None);
+    assert!(record.complete());
+    assert_eq!(caches.drain_all_writes().now_or_never(), Some(()));
+}
+
+#[test]
 fn a_record_is_sent_soon_after_a_flush_and_counts_as_a_write() {
     let rig = Rig::new(8);
     open_log(&rig.log, 64);
