@@ -26,6 +26,7 @@ use crate::env::{Env, Instant};
 use crate::error::{Error, Kind, Result};
 use crate::format::{empty_directory, ensure_locking_fits, lock_block, read_superblock};
 use crate::journal::replay::newest_header;
+use crate::lifecycle::Lifecycle;
 use crate::lock::state::{acquired, prepared};
 use crate::lock::table::LockId;
 use crate::membership::{Intent, UnusableSlots, ensure_same_fence};
@@ -45,6 +46,16 @@ pub async fn read_mountable_superblock(env: &Env) -> Result<Superblock> {
     Ok(sb)
 }
 
+/// Drops the queued tasks of an attempt that fails or is cancelled: they would keep its volume in
+/// memory. Their work stays on the orphan list of the recovered slot, for its next host.
+struct Unserved<'a>(Option<&'a Lifecycle>);
+
+impl Drop for Unserved<'_> {
+    fn drop(&mut self) {
+        drop(self.0.map(|lifecycle| lifecycle.task_queue.take()));
+    }
+}
+
 impl Volume {
     /// Mounts the volume as a new host. The caller must poll `serve` from now on.
     pub fn mount(env: Env, options: MountOptions) -> Boxed<'static, Result<Rc<Volume>>> {
@@ -59,13 +70,17 @@ impl Volume {
                 if let Some(earlier) = earlier.replace(volume.clone()) {
                     volume.members.inherit(&earlier.members).await;
                 }
+                let mut unserved = Unserved(Some(&volume.lifecycle));
                 let join = pin!(volume.join(&mut unfit));
                 let joined = match select(join, pin!(volume.members.run_intents())).await {
                     Either::Left((joined, _)) => joined,
                     Either::Right(_) => unreachable!("it never returns"),
                 };
                 match joined {
-                    Ok(true) => return Ok(volume.clone()),
+                    Ok(true) => {
+                        unserved.0 = None;
+                        return Ok(volume.clone());
+                    }
                     Ok(false) => {}
                     Err(_) if volume.has_lost_position() && races < RACES_MAX => {
                         races += 1;
@@ -111,7 +126,11 @@ impl Volume {
         tracing::info!(event = "joining", slot = joined.slot.0, incarnation = joined.incarnation.0);
         let setup = Box::pin(async {
             let done = self.set_up(joined.journal).await;
-            if matches!(done, Ok(true)) || self.device.stop_reason().is_some() {
+            if let Some(why) = self.device.stop_reason() {
+                // A write may still land, so this process makes no further attempt.
+                return done.and(Err(Error::new(Kind::Stopped, why)));
+            }
+            if matches!(done, Ok(true)) {
                 return done;
             }
             self.members.abort_join().await?;
@@ -146,9 +165,6 @@ impl Volume {
             },
         };
         if !done? {
-            // Queued tasks would keep this volume in memory. Their work stays on the orphan list of
-            // the recovered slot, for its next host.
-            drop(self.lifecycle.task_queue.borrow_mut().take());
             return Ok(false);
         }
         tracing::info!(event = "live", slot = joined.slot.0, incarnation = joined.incarnation.0);

@@ -253,6 +253,32 @@ fn a_mount_on_a_full_volume_gets_a_journal_only_from_a_dead_host() {
     });
 }
 
+/// A queued task has its volume, which has the queue. The simulator lost each world in which a host
+/// died between a takeover and the end of its mount.
+#[test]
+fn a_cancelled_mount_leaves_no_volume_in_memory() {
+    on_new_volume(async |f| {
+        let a = mount(&f.env, "a").await;
+        f.freeze(1..f.sb.group_count - 1);
+        f.env.fence.release_liveness_lock(a.slot());
+        let users = Rc::strong_count(&f.lun);
+        let is_recovered = async {
+            while f.slot(0).state != HeartbeatState::Free {
+                sleep(&f.env, 1).await;
+            }
+            sleep(&f.env, 1).await;
+        };
+        let own_slot = f.sb.geometry().slot_offset(SlotNo(1));
+        f.lun.set_rule(move |r| {
+            let is_leaving = r.at == own_slot && r.op == Op::CompareAndWrite;
+            is_leaving.then_some(Fault::Slow(Duration::from_millis(100)))
+        });
+        while_serving(async { f.try_mount("b").await.err() }, is_recovered).await;
+        assert_ne!(f.slot(1).state, HeartbeatState::Free, "the first attempt has ended");
+        assert_eq!(Rc::strong_count(&f.lun), users);
+    });
+}
+
 /// Recovery finds the journal through the slot, and expects a header once there is progress.
 #[test]
 fn the_slot_names_its_journal_first_and_shows_progress_last() {

@@ -3,8 +3,10 @@
 use std::rc::Rc;
 
 use futures_util::future::join;
+use lunfs_core::env::IoError;
 use lunfs_core::{Kind, Tuning};
-use lunfs_format::Timing;
+use lunfs_format::{HeartbeatState, Lock, LockMode, SECTOR, Timing};
+use lunfs_testkit::{Fault, Op};
 
 use super::fixture::*;
 
@@ -362,5 +364,46 @@ fn no_host_writes_while_a_dead_path_has_the_key_of_one_that_has_left() {
         first.leave().await;
         first.machine.mount().await.expect("mount");
         assert_eq!(san.listed(first.key()), 0);
+    });
+}
+
+/// Leaves no group for a journal.
+fn freeze_free_groups(san: &San) {
+    for at in (1..san.sb.group_count).map(|index| san.sb.geometry().group_start(index)) {
+        let lock = Lock::decode(&san.lun.get(at.offset(), SECTOR), san.sb.volume, at);
+        if let Ok(free @ Lock { holder: None, .. }) = lock {
+            let frozen = Lock { mode: LockMode::Frozen, ..free };
+            san.lun.put(at.offset(), &frozen.encode(san.sb.volume, at)[..]);
+        }
+    }
+}
+
+/// The volume had no space for a journal, until the takeover of one dead host freed one. A replay
+/// write for another ended in doubt, and the key was lost. The mount self-fenced, and yet made a
+/// second attempt under a new key, beside that write.
+#[test]
+fn a_mount_that_has_self_fenced_makes_no_second_attempt() {
+    with_san(async |san| {
+        let idle = san.host(1).await;
+        let writer = san.host(2).await;
+        writer.create().await;
+        idle.kill();
+        writer.kill();
+        freeze_free_groups(san);
+        let root = writer.root().addr.plus(1).offset();
+        // A host keeps its claim if the block is unreadable, too.
+        san.lun.set_rule(move |request| {
+            let fault = if request.op == Op::Write { Fault::Hold } else { Fault::Fail };
+            (request.at == root).then_some(fault)
+        });
+        let fail_replay = async {
+            san.until(0..60_000, &|| !san.lun.held().is_empty()).await;
+            san.remove(san.get(2).fence_key.expect("a key"));
+            san.sleep(2500).await;
+            san.lun.fail(&san.lun.held()[0], IoError::InDoubt("timeout".into()));
+        };
+        let (mounted, ()) = join(san.machine(3).mount(), fail_replay).await;
+        assert_outcome(mounted, Err("cannot register with the array"));
+        assert_eq!(san.get(0).state, HeartbeatState::Free, "a journal was free");
     });
 }
