@@ -47,6 +47,7 @@ const CHANGED: &[&str] = &[
     "export/",
     "file/listings.rs",
 ];
+const CORE_MANIFEST: &str = "crates/daemon/lunfs-core/Cargo.toml";
 const CHECK_ROUNDS_MAX: u32 = 20;
 const SWITCH: &str = include_str!("switch.rs");
 
@@ -193,6 +194,9 @@ fn copy_workspace(sources: &Sources) -> Result<()> {
         if path.strip_prefix(TESTS) == Some("Cargo.toml") {
             // `--test all` would also build the simulator's tests.
             write(path, str::from_utf8(bytes)?.replace("name = \"all\"", "name = \"mutated\""))?;
+        } else if path == CORE_MANIFEST {
+            // The copy has the core's unit tests in its library.
+            write(path, str::from_utf8(bytes)?.replace("\n[dev-dependencies]\n", ""))?;
         } else if path.strip_prefix(TESTS) == Some("main.rs") {
             write(path, [bytes, &b"mod unit;\n"[..]].concat())?;
         } else if !((path.starts_with(RULES) || path.starts_with(CORE)) && path.ends_with(".rs")) {
