@@ -31,7 +31,8 @@ fn counter(fixture: &Fixture, mount: &str, name: &str) -> u64 {
 fn write_some(expected: &mut [u8], next: &mut usize, write: &mut dyn FnMut(u64, u8)) {
     for _ in 0..20 {
         *next += 1;
-        let (at, byte) = (*next * 37 % (SIZE / 4096) * 4096, 10 + (*next % 200) as u8);
+        let at = *next * 37 % (SIZE / 4096) * 4096;
+        let byte = 10 + (*next % 200) as u8;
         write(at as u64, byte);
         expected[at..at + 4096].fill(byte);
     }
@@ -39,8 +40,10 @@ fn write_some(expected: &mut [u8], next: &mut usize, write: &mut dyn FnMut(u64, 
 
 /// `write` writes and flushes one block. Its daemon is killed, and `b` must have all blocks.
 fn assert_flushes_by_records(fixture: &Fixture, connect: impl FnOnce() -> Box<dyn FnMut(u64, u8)>) {
-    let (mut a, b) = (fixture.mount("a"), fixture.mount("b"));
-    let (mut expected, mut next) = (snapshotted_disk(fixture), 0);
+    let mut a = fixture.mount("a");
+    let b = fixture.mount("b");
+    let mut expected = snapshotted_disk(fixture);
+    let mut next = 0;
     let mut write = connect();
     wait_until("flushes need no commit", || {
         write_some(&mut expected, &mut next, &mut write);
@@ -82,7 +85,8 @@ fn a_client_of_nbd_does_so_with_fua() {
 fn a_file_export_keeps_its_records_and_its_later_writes_through_a_crash() {
     let fixture = Fixture::new("flush-log-file");
     let mut a = fixture.mount("a");
-    let (mut expected, mut next) = (snapshotted_disk(&fixture), 0);
+    let mut expected = snapshotted_disk(&fixture);
+    let mut next = 0;
     ok(&fixture, "lunfs export file a/disk --at d.raw");
     let mut qemu = Qemu::start(&fixture, "d.raw");
     let mut write = |at, byte| qemu.run(&[&format!("write -q -P {byte} {at} 4k"), "flush"]);
@@ -105,7 +109,8 @@ fn a_file_export_keeps_its_records_and_its_later_writes_through_a_crash() {
 fn a_mount_option_turns_them_off() {
     let fixture = Fixture::new("flush-log-off");
     ok(&fixture, "mkdir -p a; lunfs mount --host a -o no-flush-logs volume.img a");
-    let (mut expected, mut next) = (snapshotted_disk(&fixture), 0);
+    let mut expected = snapshotted_disk(&fixture);
+    let mut next = 0;
     ok(&fixture, "lunfs export nbd a/disk --socket n.sock");
     let mut client = Client::connect(&fixture.0.join("n.sock"));
     let mut write = |at, byte| client.write(nbd::FUA, at, &[byte; 4096]).unwrap();

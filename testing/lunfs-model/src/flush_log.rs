@@ -219,7 +219,8 @@ impl FlushLog {
 
     fn write(&self, state: &mut State, block: usize, is_small: bool) {
         state.writes += 1;
-        let (write, earlier) = (state.writes, state.of_block[block]);
+        let write = state.writes;
+        let earlier = state.of_block[block];
         let overlaps = earlier & state.in_flight();
         state.of_block[block] |= bit(write);
         state.overlapping |= if overlaps == 0 { 0 } else { overlaps | bit(write) };

@@ -234,6 +234,7 @@ impl LogBuffer {
 
     pub(crate) fn take_flush_request(&self) -> bool {
         let is_due = self.is_flush_due();
+        // Equivalent mutation (is_due` with true): another thread's request would come later.
         if let Some(segments) = self.lock().segments.as_mut().filter(|_| is_due) {
             segments.is_flush_due = false;
         }
@@ -338,6 +339,7 @@ impl Entry {
     /// Keeps a flush from relying on its record if `overlaps` finds a write without an entry to the
     /// same bytes. The LUN may execute that one later, and a replay would undo it.
     pub(crate) fn check_rivals(&self, overlaps: impl FnOnce() -> bool) {
+        // Equivalent mutation (is_some()` with true): without a record, a flush commits anyway.
         if self.record.is_some() && overlaps() {
             self.buffer.require_commit();
         }

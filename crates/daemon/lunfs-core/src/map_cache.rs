@@ -238,6 +238,7 @@ impl Drop for CachedIo {
         // Equivalent mutation (delete): the entry of a failed write then ends a moment later.
         self.logged = None;
         // R19: before the recall ends, after which the flush log may be closed.
+        // Equivalent mutation (delete): only a second thread could see the order.
         self.record = None;
         let mut state = self.cache.lock();
         let index = state.in_flight.iter().position(|access| *access == self.access);

@@ -15,6 +15,7 @@ use crate::support::exports::{Export, GuestLun, machine};
 use crate::support::*;
 
 mod abandoned;
+mod steps;
 
 const B: u64 = BLOCK_SIZE;
 const SIZE: u64 = 8 * EXTENT;
@@ -42,7 +43,9 @@ impl Guest {
         let machine = machine(1);
         let export = Export::new(host, &machine, disk, false).await;
         assert!(export.admits(1).await);
-        let (env, lun, host) = (env.clone(), Rc::clone(lun), Rc::clone(host));
+        let env = env.clone();
+        let lun = Rc::clone(lun);
+        let host = Rc::clone(host);
         let guest = Guest { env, lun, host, machine, disk, export };
         guest.flush_often().await;
         guest
@@ -132,7 +135,11 @@ impl Remains {
 
 /// Runs `work`, after which the host dies at once, and then `after`.
 fn after_death(work: impl AsyncFnOnce(&Guest), after: impl AsyncFnOnce(&Remains)) {
-    on_volume(64 * MIB, async |env, lun| {
+    after_death_on(64 * MIB, work, after);
+}
+
+fn after_death_on(size: u64, work: impl AsyncFnOnce(&Guest), after: impl AsyncFnOnce(&Remains)) {
+    on_volume(size, async |env, lun| {
         let host = mount(env, "a").await;
         let work = async {
             let guest = Guest::start(env, lun, &host).await;
@@ -236,24 +243,28 @@ fn the_log_is_reused_many_times() {
 
 #[test]
 fn of_two_overlapping_writes_the_flushed_winner_stays() {
-    for is_first_logged in [true, false] {
+    for (is_first_logged, is_second_cached) in [(true, true), (false, true), (false, false)] {
+        // A cached write gets its entry for a new block. The core would drain the cache for one.
+        let len = if is_second_cached { 2 * B } else { B };
         let work = async |guest: &Guest| {
             if !is_first_logged {
-                guest.write(0, B, 7).await;
+                guest.record(0, B, 7).await;
+                // The commit of the times drops its entry.
                 sleep(&guest.env, 150).await;
-                guest.host.data.fsync(guest.disk).await.expect("fsync");
-                guest.export.file.flush_for_client().await.expect("flush");
             }
             guest.lun.once(Fault::Hold, |request| request.data.first() == Some(&1));
             join(guest.write(0, B, 1), async {
                 let [slow] = guest.lun.wait_held().await;
-                guest.write(0, 2 * B, 2).await;
+                match is_second_cached {
+                    true => guest.write(0, len, 2).await,
+                    false => within(&guest.env, 50, guest.export.write(0, &[2; B as usize])).await,
+                }
                 guest.lun.release(&slow);
             })
             .await;
-            assert!(guest.flush().await);
+            assert!(guest.flush().await, "{is_first_logged} {is_second_cached}");
         };
-        assert_durable(work, &[(0, 2 * B, 2), (0, B, 1)]);
+        assert_durable(work, &[(0, len, 2), (0, B, 1)]);
     }
 }
 
@@ -303,7 +314,8 @@ fn each_other_change_closes_the_log_and_no_replay_undoes_it() {
 #[test]
 fn snapshots_clones_merges_and_other_hosts_get_all_recorded_writes() {
     with_guest(async |guest, other| {
-        let (host, disk) = (&guest.host, guest.disk);
+        let host = &guest.host;
+        let disk = guest.disk;
         guest.record(0, B, 1).await;
         assert_eq!(status(host, disk).await.flush_log, 32);
         assert_eq!(other.data.read(disk, 0, 1).await, Ok(vec![1]));
@@ -370,6 +382,7 @@ fn only_a_disk_that_flushes_often_on_an_upgraded_volume_gets_a_log() {
             mkfs_as(env, is_upgraded).await;
             on_two_hosts(env, async |host, _| {
                 host.inodes.limit_flush_logs(FlushLogLimits { blocks, ..LIMITS });
+                assert_eq!(host.inodes.permits_flush_logs(), blocks > 0);
                 let export =
                     Export::new(host, &machine(1), disk(host, "d", SIZE).await, false).await;
                 assert!(export.admits(1).await);

@@ -280,7 +280,8 @@ mod tests {
 
     #[test]
     fn an_invalid_record_ends_the_log_unless_a_later_one_calls_it_durable() {
-        let (head, data) = (100, BLOCK + 100);
+        let head = 100;
+        let data = BLOCK + 100;
         for (flushed, damaged, writes, gaps) in [
             (805, vec![], vec![805, 807, 809, 811], vec![]),
             (807, vec![(1, head)], vec![805], vec![]),

@@ -66,14 +66,14 @@ impl DataPath {
             let top = guards.iter().find(|guard| guard.entry.file() == tops[0]);
             let top = top.expect("the top is locked with its disk");
             match self.inodes.abandoned_flush_log(tops[0]) {
-                Some(log) => self.replay_records(top, log).await,
+                Some(log) => self.replay_records(disk, top, log).await,
                 None => Ok(()),
             }
         };
-        self.store.for_root(self.store.with_space(replay)).await.map_err(|e| match e.kind {
+        self.store.for_replay(self.store.with_space(replay)).await.map_err(|e| match e.kind {
             Kind::NoSpace => {
                 let why = "the volume has no space for the last writes of this disk, which its \
-                           flush log keeps safe: free some space, and try again";
+                           flush log keeps safe; deleting its own snapshots frees none for them";
                 Error::new(Kind::NoSpace, why)
             }
             _ => e,
@@ -81,7 +81,7 @@ impl DataPath {
     }
 
     /// A crash at any step leaves the log as it was, and the next replay has the same result.
-    async fn replay_records(&self, guard: &WriteGuard, log: FlushLog) -> Result<()> {
+    async fn replay_records(&self, disk: FileId, guard: &WriteGuard, log: FlushLog) -> Result<()> {
         let top = guard.entry.file();
         self.store.check_run(log.at, log.blocks.into())?;
         let _memory = self.replays.acquire().await;
@@ -111,7 +111,9 @@ impl DataPath {
         self.inodes.commit_and_free_flush_log(guard).await?;
         let writes = found.writes.len() as u64;
         self.device.count(|c| c.flush_log_writes_replayed += writes);
-        tracing::info!(event = "flush_log", layer = %top.addr, writes, "replayed a flush log");
+        let disk = disk.addr;
+        let layer = top.addr;
+        tracing::info!(event = "flush_log", %disk, %layer, writes, "replayed a flush log");
         Ok(())
     }
 }

@@ -252,8 +252,8 @@ impl LogBuffer {
     /// Sends no further record. None is in flight, so the blocks may be freed.
     pub(crate) fn stop_records(&self) {
         if let Some(records) = self.lock().records.as_mut() {
-            let is_idle = records.unsent().count() == records.unwritten.len();
-            assert!(is_idle, "R19: no record lands in freed blocks");
+            let unsent = records.unsent().count();
+            assert_eq!(unsent, records.unwritten.len(), "R19: no record lands in freed blocks");
             records.is_closing = true;
         }
     }
@@ -320,6 +320,7 @@ impl LogBuffer {
             records.retired = records.retired.max(cut.sequence);
             records.forget_retired();
         }
+        // Equivalent mutation (delete): a flush then also waits for a retired record in flight.
         self.ended.notify_waiters();
     }
 

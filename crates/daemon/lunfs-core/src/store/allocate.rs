@@ -39,6 +39,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_format::{Bitmap, BlockNo, Geometry, Group, Lock, LockObject};
 
+pub(super) use self::headroom::Caller;
 use self::headroom::Headroom;
 use self::summary::{GroupSpace, RunRequest, Summary, Totals};
 use super::Store;
@@ -245,7 +246,7 @@ impl Allocator {
     fn may_satisfy(&self, index: u64, request: RunRequest) -> bool {
         match self.summary.get(index) {
             Some(avail) => self.summary.allows(avail, request),
-            None => request.headroom == Headroom::NONE || !self.summary.is_in_full_region(index),
+            None => self.summary.may_allow_unread(index, request.headroom),
         }
     }
 

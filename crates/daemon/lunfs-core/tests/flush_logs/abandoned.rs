@@ -10,12 +10,16 @@ const WRITES: [(u64, u64, u8); 3] = [(0, B, 1), (EXTENT, 2 * B, 2), (2 * EXTENT 
 
 /// Runs `after` once the power has failed, and only records have `WRITES`.
 fn with_abandoned_log(after: impl AsyncFnOnce(&Remains)) {
+    with_abandoned_log_on(64 * MIB, after);
+}
+
+fn with_abandoned_log_on(size: u64, after: impl AsyncFnOnce(&Remains)) {
     let work = async |guest: &Guest| {
         for (at, len, byte) in WRITES {
             guest.record(at, len, byte).await;
         }
     };
-    after_death(work, async |remains| {
+    after_death_on(size, work, async |remains| {
         remains.lun.lose_power();
         after(remains).await;
     });
@@ -106,7 +110,8 @@ fn a_disk_whose_only_changes_are_in_its_log_is_not_archived() {
 fn a_read_only_mount_replays_it_too() {
     with_abandoned_log(async |remains| {
         recover_host(remains).await;
-        let (name, machines) = ("reader".into(), lunfs_core::Machines::Several);
+        let name = "reader".into();
+        let machines = lunfs_core::Machines::Several;
         let options =
             MountOptions { name, read_only: true, machines, identity: Default::default() };
         let host = Volume::mount(remains.env.clone(), options).await.expect("mount");
@@ -138,19 +143,34 @@ fn a_guest_that_outlives_its_daemon_keeps_its_later_writes_over_the_records() {
     });
 }
 
+/// Leaves root no space, not even for a block.
+async fn fill_to_the_last_block(remains: &Remains, host: &Volume) {
+    within(&remains.env, 600_000, wait_for_takeovers(&remains.env, host, 1)).await;
+    fill(host).await;
+    let small = disk(host, "small", 1 << 30).await;
+    host.disks.snapshot(small, b"s").await.expect("snapshot");
+    let mut at = 0;
+    while host.data.write(small, at, vec![1; B as usize]).await.is_ok() {
+        at += 9 * B;
+    }
+}
+
+/// Other guests had filled the volume after the crash. The disk could not be read, not even on a
+/// copy of the volume, where no space can be freed.
 #[test]
-fn on_a_full_volume_the_log_waits_for_space() {
+fn on_a_full_volume_a_replay_may_use_half_of_the_reserve_for_journals() {
+    with_abandoned_log_on(600 * MIB, async |remains| {
+        remains.recover(async |host| fill_to_the_last_block(remains, host).await).await;
+        on_next_host(remains, async |host| remains.assert_disk(host, &WRITES).await).await;
+    });
+}
+
+#[test]
+fn without_that_reserve_the_log_waits_for_space() {
     with_abandoned_log(async |remains| {
         let verify = async |host: &Volume| {
-            within(&remains.env, 600_000, wait_for_takeovers(&remains.env, host, 1)).await;
-            fill(host).await;
+            fill_to_the_last_block(remains, host).await;
             let ballast = host.dirs.lookup(host.root(), b"ballast").await.expect("lookup").id;
-            let small = disk(host, "small", SIZE).await;
-            host.disks.snapshot(small, b"s").await.expect("snapshot");
-            let mut at = 0;
-            while host.data.write(small, at, vec![1; B as usize]).await.is_ok() {
-                at = (at + 9 * B) % SIZE;
-            }
             let error = host.data.read(remains.disk, 0, 1).await.expect_err("no space");
             assert!(error.kind == Kind::NoSpace && error.what.contains("flush log"), "{error}");
             resize(host, ballast, 0).await;
@@ -228,7 +248,10 @@ fn data_that_a_guest_has_shaped_like_a_record_is_never_replayed() {
     let work = async |guest: &Guest| {
         guest.record(0, B, 1).await;
         let Guest { env, lun, host, machine, disk, .. } = guest;
-        let (env, lun, host, machine) = (env.clone(), lun.clone(), host.clone(), machine.clone());
+        let env = env.clone();
+        let lun = lun.clone();
+        let host = host.clone();
+        let machine = machine.clone();
         let (at, head) = Remains { env, lun, host, machine, disk: *disk }.records().remove(0);
         // It knows all but the random position, and has a block of its own become the next head.
         let writes = Vec::from_iter(std::iter::once(4 * EXTENT..4 * EXTENT + B));

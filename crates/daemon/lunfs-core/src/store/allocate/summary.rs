@@ -259,9 +259,13 @@ impl Summary {
         covered
     }
 
-    /// Whether a group lies in an inherited region without room for data.
-    pub fn is_in_full_region(&self, index: u64) -> bool {
-        self.region(index / self.region_groups).is_some_and(|it| it.sums.totals.for_root == 0)
+    /// Whether a group that was never read may have room. An inherited region without room for
+    /// root's data still has the reserves.
+    pub fn may_allow_unread(&self, index: u64, headroom: Headroom) -> bool {
+        let region = self.region(index / self.region_groups);
+        headroom == Headroom::NONE
+            || headroom.groups < self.for_root.groups
+            || region.is_none_or(|region| region.sums.totals.for_root > 0)
     }
 
     /// The groups of the inherited regions that were read in part, or overlap `stale`.

@@ -1,6 +1,6 @@
 //! The allocator's decisions, without I/O.
 
-use lunfs_format::Sizes;
+use lunfs_format::{RegionSpace, Sizes, SpaceSummary};
 
 use super::*;
 
@@ -101,4 +101,18 @@ fn a_failed_search_delays_only_requests_that_would_fail_too() {
     }
     assert!(!alloc.failed_recently(failed, 128, at));
     assert!(!alloc.failed_recently(failed, 64, at + SEARCH_BACKOFF));
+}
+
+#[test]
+fn a_region_that_is_full_for_root_is_searched_only_for_its_reserves() {
+    let geometry = one_group().geometry;
+    let mut summary = Summary::new(&geometry);
+    let regions = [64, 0].map(|for_root| RegionSpace { free: 200, for_root, ..Default::default() });
+    let saved = SpaceSummary { region_groups: 16, cursors: Vec::new(), regions: regions.into() };
+    assert_eq!(summary.inherit(&saved, geometry.group_count), 32);
+    let for_root = Headroom::for_root(&geometry);
+    let searched = |headroom| [15, 16, 32].map(|group| summary.may_allow_unread(group, headroom));
+    assert_eq!(searched(for_root), [true, false, true]);
+    assert_eq!(searched(Headroom { groups: for_root.groups - 1, ..for_root }), [true; 3]);
+    assert_eq!(searched(Headroom::NONE), [true; 3]);
 }
