@@ -1,9 +1,11 @@
 //! `san-disk`: a machine dies under its guests, and the other has every write that they flushed.
 //!
-//! One guest writes to an export, one to a file. The machines swap roles after each round.
+//! One guest writes to an export, one to a file, and one commits so often that it gets a flush log.
+//! The machines swap roles after each round.
 
 use anyhow::{Result, ensure};
 
+use super::cluster::DIR;
 use super::guest::{Guest, Route};
 use super::{cluster, lio, qemu_io};
 use crate::prove::writer::Rng;
@@ -37,9 +39,16 @@ pub fn run(params: &Params) -> Result<Measurement> {
 /// Returns the number of flushed writes.
 fn round([victim, survivor]: [Machine; 2], writes: u64) -> Result<u64> {
     let start = |route| Guest::start(victim, route, DISK_MB);
-    let mut guests = [start(Route::Export)?, start(Route::File)?];
+    let replays = || Ok::<_, anyhow::Error>(cluster::events(survivor, "flush_log")?.len());
+    let replays_before = replays()?;
+    let mut guests = vec![start(Route::Export)?, start(Route::File)?];
     guests[1].wait_for_writes(writes)?;
-    guests[0].ensure_running()?;
+    guests.push(start(Route::Database)?);
+    cluster::poll("flushes by the records of a flush log", || {
+        let info = cluster::json(victim, &format!("info {DIR}"))?;
+        Ok(info["counters"]["flushes_by_record"].as_u64() >= Some(writes))
+    })?;
+    guests.iter_mut().try_for_each(Guest::ensure_running)?;
     victim.kill()?;
     let mut verified = 0;
     for mut guest in guests {
@@ -47,6 +56,7 @@ fn round([victim, survivor]: [Machine; 2], writes: u64) -> Result<u64> {
         ensure!(guest.flushed() < qemu_io::places(DISK_MB) / 2, "the disk is too small");
         verified += guest.verify(survivor)?;
     }
+    ensure!(replays()? > replays_before, "{} has replayed no flush log", survivor.name());
     victim.boot()?;
     cluster::mount(victim)?;
     Ok(verified)

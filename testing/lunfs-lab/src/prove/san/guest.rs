@@ -14,6 +14,8 @@ pub enum Route {
     Export,
     /// The file in the mount, with `cache=none`.
     File,
+    /// An NBD export of a disk with a snapshot, to which it commits like a database.
+    Database,
 }
 
 /// A running qemu-io.
@@ -31,14 +33,21 @@ impl Guest {
         let disk = format!("{DIR}/{name}.raw");
         let shell = machine.shell();
         shell.check(&format!("rm -f {disk}; lunfs disk create {disk} --size {mb}M"))?;
+        let workload = match route {
+            Route::Export | Route::File => "write-image",
+            Route::Database => {
+                shell.check(&format!("lunfs snapshot create {disk}@before"))?;
+                "commit-image"
+            }
+        };
         let image = match route {
             Route::File => disk.clone(),
-            Route::Export => {
+            Route::Export | Route::Database => {
                 shell.check(&format!("lunfs export nbd {disk} --socket /run/{name}"))?;
                 format!("'nbd+unix:///?socket=/run/{name}'")
             }
         };
-        let job = cluster::workload(machine, &format!("write-image {image} 0 {mb}"))?;
+        let job = cluster::workload(machine, &format!("{workload} {image} 0 {mb}"))?;
         let mut guest = Guest { disk, mb, job };
         guest.wait_for_writes(1)?;
         Ok(guest)

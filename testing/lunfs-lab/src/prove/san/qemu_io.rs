@@ -17,11 +17,22 @@ pub const PROGRAM: &str = "/usr/bin/qemu-io";
 
 const PROMPT: &[u8] = b"qemu-io>";
 const WRITE_BYTES: u64 = 16 << 10;
-const WRITES_PER_FLUSH: u64 = 4;
 /// A prime, so that the writes reach every place of an image before they return to one.
 const STRIDE: u64 = 7919;
-/// Leaves an emulated CPU time for other work.
-const PAUSE: Duration = Duration::from_millis(100);
+
+/// How often a workload flushes.
+#[derive(Clone, Copy)]
+pub struct Pace {
+    writes_per_flush: u64,
+    pause: Duration,
+}
+
+impl Pace {
+    /// Leaves an emulated CPU time for other work.
+    pub const CALM: Pace = Pace { writes_per_flush: 4, pause: Duration::from_millis(100) };
+    /// Often enough for a flush log.
+    pub const COMMITS: Pace = Pace { writes_per_flush: 1, pause: Duration::ZERO };
+}
 
 /// How many writes cover an image of `mb` MiB once.
 pub fn places(mb: u64) -> u64 {
@@ -29,18 +40,18 @@ pub fn places(mb: u64) -> u64 {
 }
 
 /// Writes, flushes, reads back and prints the count, until [`STOP_FILE`] exists.
-pub fn write(image: &Path, mb: u64) -> Result<()> {
+pub fn write(image: &Path, mb: u64, pace: Pace) -> Result<()> {
     let mut qemu = QemuIo::open(image, &[])?;
     let mut count = 0;
     while !Path::new(STOP_FILE).exists() {
-        for _ in 0..WRITES_PER_FLUSH {
+        for _ in 0..pace.writes_per_flush {
             qemu.execute(&format!("write {}", arguments(count, mb)))?;
             count += 1;
         }
         qemu.execute("flush")?;
         println!("{count}");
         qemu.execute(&format!("read {}", arguments(count - 1, mb)))?;
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(pace.pause);
     }
     qemu.close()
 }

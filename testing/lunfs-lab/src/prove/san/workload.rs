@@ -67,6 +67,8 @@ enum Workload {
     Contend,
     /// Write to the image DIR through qemu-io, and print the number of flushed writes
     WriteImage,
+    /// The same without a pause, and with a flush after each write
+    CommitImage,
     /// Verify the image DIR and write to it without end, as VM number SEED of `outages`
     RunVm,
     /// Fail unless the image DIR has the first SEED writes
@@ -97,7 +99,8 @@ pub fn run(options: &Options) -> Result<TaskResult> {
         Workload::OverwriteOnce => overwrite(dir, seed, 1)?,
         Workload::CountStale => println!("{}", count_stale(dir, seed)?),
         Workload::Contend => println!("{}", contend(dir, seed)?),
-        Workload::WriteImage => qemu_io::write(dir, mb)?,
+        Workload::WriteImage => qemu_io::write(dir, mb, qemu_io::Pace::CALM)?,
+        Workload::CommitImage => qemu_io::write(dir, mb, qemu_io::Pace::COMMITS)?,
         Workload::RunVm => outages::vm::run(dir, seed)?,
         Workload::VerifyImage => qemu_io::verify(dir, mb, seed)?,
         Workload::VerifySectors => boot_sector::verify(dir, seed)?,
