@@ -73,7 +73,8 @@ impl DataPath {
         self.store.for_replay(self.store.with_space(replay)).await.map_err(|e| match e.kind {
             Kind::NoSpace => {
                 let why = "the volume has no space for the last writes of this disk, which its \
-                           flush log keeps safe; deleting its own snapshots frees none for them";
+                           flush log keeps safe; grow the volume or delete other files, as this \
+                           disk's snapshots free no space until then";
                 Error::new(Kind::NoSpace, why)
             }
             _ => e,

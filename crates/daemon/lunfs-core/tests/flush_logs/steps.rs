@@ -1,7 +1,8 @@
 //! A power loss right after each step in the life of a flush log, and its rarer endings.
 
 use futures_util::future::select;
-use lunfs_core::SourceMode;
+use lunfs_core::{DirectPermit, SourceMode};
+use lunfs_format::Inode;
 
 use super::*;
 use crate::support::sources::Remote;
@@ -165,6 +166,42 @@ fn a_record_with_a_write_beyond_the_end_of_its_disk_is_damage() {
             assert_eq!(read.map_err(|e| e.kind), expected);
         });
     }
+}
+
+#[test]
+fn a_log_outside_the_allocation_groups_is_damage_and_is_not_read() {
+    let work = async |guest: &Guest| guest.record(0, B, 1).await;
+    after_death(work, async |remains| {
+        remains.recover(async |_| {}).await;
+        let top = remains.records().remove(0).1.layer.into();
+        let misplace = |top: &mut Inode| {
+            top.layer.flush_log.as_mut().expect("a log").at = BlockNo(1 << 40);
+        };
+        damage(&remains.lun, &remains.host, top, misplace);
+        let host = mount(&remains.env, "b").await;
+        let error = then_unmount(&host, host.data.read(remains.disk, 0, 1)).await;
+        let error = error.expect_err("damage");
+        assert!(error.kind == Kind::Corrupt && error.what.contains("allocation group"), "{error}");
+    });
+}
+
+/// A recorded write to the same bytes finds its rivals only in the map cache.
+#[test]
+fn a_write_that_the_map_cache_declines_is_copied_while_the_disk_has_a_log() {
+    with_guest(async |guest, _| {
+        guest.record(0, B, 1).await;
+        sleep(&guest.env, 150).await;
+        // The cache cannot be loaded while the core writes a part of a new block.
+        guest.lun.once(Fault::Hold, |request| request.data.get(512) == Some(&2));
+        let (_, permit) = join(guest.export.write(EXTENT + 512, &[2; 512]), async {
+            let [slow] = guest.lun.wait_held().await;
+            let release = async { guest.lun.release(&slow) };
+            join(guest.export.file.permit(0..B, true), release).await.0
+        })
+        .await;
+        assert!(guest.has_log());
+        assert!(!matches!(permit.expect("permit"), Some(DirectPermit::Mapped(_))));
+    });
 }
 
 #[test]
