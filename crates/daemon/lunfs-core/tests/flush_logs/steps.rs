@@ -187,21 +187,21 @@ fn a_log_outside_the_allocation_groups_is_damage_and_is_not_read() {
 
 /// A recorded write to the same bytes finds its rivals only in the map cache.
 #[test]
-fn a_write_that_the_map_cache_declines_is_copied_while_the_disk_has_a_log() {
-    with_guest(async |guest, _| {
-        guest.record(0, B, 1).await;
-        sleep(&guest.env, 150).await;
-        // The cache cannot be loaded while the core writes a part of a new block.
-        guest.lun.once(Fault::Hold, |request| request.data.get(512) == Some(&2));
-        let (_, permit) = join(guest.export.write(EXTENT + 512, &[2; 512]), async {
-            let [slow] = guest.lun.wait_held().await;
-            let release = async { guest.lun.release(&slow) };
-            join(guest.export.file.permit(0..B, true), release).await.0
-        })
-        .await;
-        assert!(guest.has_log());
-        assert!(!matches!(permit.expect("permit"), Some(DirectPermit::Mapped(_))));
-    });
+fn a_write_that_the_map_cache_declines_is_copied_if_any_replay_could_undo_it() {
+    for (has_log, has_entry) in [(true, false), (false, true), (false, false)] {
+        with_guest(async |guest, _| {
+            guest.record(0, B, 1).await;
+            sleep(&guest.env, if has_log { 150 } else { 30_000 }).await;
+            if has_entry {
+                guest.export.write(0, &[1; B as usize]).await;
+            }
+            guest.host.data.map_budget().set_limit(0);
+            let permit = guest.export.file.permit(0..B, true).await.expect("permit");
+            let is_direct = matches!(permit, Some(DirectPermit::Mapped(_)));
+            assert_eq!(guest.has_log(), has_log);
+            assert_eq!(is_direct, !has_log && !has_entry, "{has_log} {has_entry}");
+        });
+    }
 }
 
 #[test]
