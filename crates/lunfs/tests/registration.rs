@@ -13,7 +13,7 @@ shift 3; cd /etc/libvirt/qemu
 case $1 in
 list) ls | sed s/.xml$// ;;
 define) cat >../new; mv ../new "$(sed -n 's,.*<name>\(.*\)</name>,\1,p' ../new).xml" ;;
-dumpxml) sed 's,<nvram>,<nvram template="/etc/passwd">,' $(grep -l ">$3<" *) ;;
+dumpxml) for id; do :; done; sed 's,<nvram>,<nvram template="/etc/passwd">,' $(grep -l ">$id<" *) ;;
 esac
 "#;
 

@@ -94,6 +94,7 @@ const MOVER: Layers = &[
     &["overlay", "room"],
     &["job", "reader", "traits"],
     &["scrub"],
+    &["snapshots"],
     &["target", "import", "supply"],
     &["instant", "nbd"],
     &["offload", "archived"],

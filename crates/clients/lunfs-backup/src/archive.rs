@@ -25,7 +25,7 @@ use lunfs_disks::list;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::{BACKED_UP, id_of};
 use lunfs_mover::scrub::is_damage;
-use lunfs_mover::{instant, pipeline};
+use lunfs_mover::{instant, pipeline, snapshots};
 use lunfs_paths::resolve::{self, Target};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -221,7 +221,7 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
         layout.node.size
     );
     let is_older = |old: &Version| old.name.starts_with(BACKED_UP) && old.name != snapshot;
-    disk.delete_snapshots(is_older)?;
+    snapshots::discard(disk, is_older)?;
     let source = pins.add(backup, &stored, disk)?;
     let request =
         request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };

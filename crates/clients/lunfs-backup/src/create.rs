@@ -26,6 +26,7 @@ use lunfs_mover::plan::{BACKED_UP, digest, id_of};
 use lunfs_mover::reader::{self, Damage, Hold, Reader};
 use lunfs_mover::receive::latest;
 use lunfs_mover::scrub::Verified;
+use lunfs_mover::snapshots;
 use lunfs_mover::traits::{self, Scope};
 use lunfs_paths::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
@@ -273,7 +274,7 @@ fn delete_own_snapshots(disk: &Disk, is_unwanted: impl Fn(&Version) -> bool) -> 
         Err(why) if is_reply(&why, &ErrorKind::NotADisk) => return Ok(()),
         history => history?,
     };
-    if history.role.is_none() { disk.delete_snapshots(is_unwanted) } else { Ok(()) }
+    if history.role.is_none() { snapshots::discard(disk, is_unwanted) } else { Ok(()) }
 }
 
 impl Making<'_> {

@@ -17,13 +17,13 @@ use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_format::xattr::LINEAGE_XATTR;
-use lunfs_mover::instant;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::pipeline::{self, Piece};
 use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
+use lunfs_mover::{instant, snapshots};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
@@ -297,7 +297,7 @@ impl Restore<'_> {
             let is_own =
                 self.is_complete(stored, new, false)? || self.is_complete(stored, new, true)?;
             require!(is_own, Failed, "{} was replaced or promoted during its restore", new.shown());
-            new.delete_snapshots(|_| true)?;
+            snapshots::discard(new, |_| true)?;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
             new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
         }

@@ -403,19 +403,6 @@ impl Disk {
         self.version(name)
     }
 
-    /// Deletes the snapshots for which `is_unwanted` holds.
-    pub fn delete_snapshots(&self, is_unwanted: impl Fn(&Version) -> bool) -> Result<()> {
-        for Version { name, .. } in self.history()?.versions.into_iter().filter(is_unwanted) {
-            match self.call(request::DiscardSnapshot { path: self.path(), name: name.clone() }) {
-                Err(e) if is_too_old(&e) => {
-                    self.call(request::DeleteSnapshot { path: self.path(), name })
-                }
-                done => done,
-            }?;
-        }
-        Ok(())
-    }
-
     /// Its serial.
     pub fn serial(&self) -> Result<String> {
         Ok(self.call(request::Serial { path: self.path(), change: None })?.serial)

@@ -6,18 +6,21 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use lunfs_api::reply::{DeletedDisk, Snapshot};
+use anyhow::Result;
+use lunfs_api::reply::DeletedDisk;
 use lunfs_api::transfer::{History, RoleKind};
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::{Disk, ensure_guarded};
-use lunfs_client::failure::{CouldNotRun, failure_of, is_reply, refuse, refused, require};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{CouldNotRun, failure_of, refused, require};
 use lunfs_client::location::{self, shown};
+use lunfs_client::long_waits;
 use lunfs_format::xattr::NEEDED_BY_XATTR;
+use lunfs_mover::snapshots::{self, Leaving, Mode};
 use lunfs_mover::{copy, reader, scrub};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::HostError;
+use lunfs_sys::text::decode;
 use rustix::io::Errno;
 
 use crate::backing::{self, Change};
@@ -35,16 +38,12 @@ pub struct Deletion {
 pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> Result<DeletedDisk> {
     // A symlink is not followed: it would be left dangling.
     let real = &resolve::entry_to_delete(name)?;
-    let Resolved { mount, inside: path } = resolve::name_on_mount(real)?;
+    let resolved = resolve::name_on_mount(real)?;
     ensure_exists(name, real)?;
     let disk = &Disk::named(real)?;
     // The checks use `disk`, and the request uses `path`.
-    require!(
-        disk.mount.is(&mount) && disk.path() == path,
-        Failed,
-        "the directory of {} was just renamed or unmounted; nothing was done",
-        shown(name)
-    );
+    ensure_same(name, disk, &resolved)?;
+    let Resolved { mount, inside: path } = resolved;
     let delete = || match if_no_snapshots {
         true => location::call(&mount, request::DeleteDiskIfNoSnapshots { path: path.clone() }),
         false => location::call(&mount, request::DeleteDisk { path: path.clone(), is_forced }),
@@ -117,73 +116,50 @@ fn without_mark(disk: &Disk, delete: impl Fn() -> Result<DeletedDisk>) -> Result
 
 /// Deletes a snapshot. With `is_forced`, also a damaged one, or one that a replica needs.
 pub fn snapshot(disk: &Path, name: &str, is_forced: bool) -> Result<()> {
-    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
-    if is_forced {
-        return location::call(&mount, request::DiscardSnapshot { path, name: name.into() })
-            .map(drop);
-    }
-    ensure_guarded(&mount)?;
-    pass_checksums_on(disk, |leaving| leaving == name)?;
-    location::call(&mount, request::DeleteSnapshot { path, name: name.into() }).map(drop)
+    let mode = if is_forced { Mode::Forced } else { Mode::Guarded };
+    snapshots(disk, &[Leaving { name, id: None }], mode, |_, deleted| deleted)
 }
 
-/// Passes the checksums of a disk on, before the snapshots with these names are deleted.
-pub fn pass_checksums_on(disk: &Path, is_leaving: impl Fn(&str) -> bool) -> Result<()> {
-    let mount = resolve::file(disk)?.mount;
-    if mount.is_read_only() {
-        // Each deletion is refused.
-        return Ok(());
-    }
-    let pass_on = |disk| scrub::pass_on(&disk, |version| is_leaving(&version.name));
-    match resolve::disk(disk).and_then(pass_on) {
-        Err(error) if may_lose_checksums(&error) => Ok(()),
-        Err(error) if scrub::is_damage(&error) => Err(error),
-        Err(error) if error.downcast_ref().is_some_and(HostError::is_timeout) => {
-            Err(CouldNotRun(format!("{error:#}")).into())
+/// Runs [`snapshots::delete`] for a user who has named the disk.
+pub fn snapshots(
+    name: &Path,
+    leaving: &[Leaving<'_>],
+    mode: Mode,
+    mut ended: impl FnMut(usize, Result<()>) -> Result<()>,
+) -> Result<()> {
+    let trusted = match resolve::file_to_change(name) {
+        Err(error) if failure_of(&error).kind == ErrorKind::ReadOnly => {
+            let refusal = || Err(refused(ErrorKind::ReadOnly, format!("{error:#}")));
+            return (0..leaving.len()).try_for_each(|index| ended(index, refusal()));
         }
-        passed => passed.context("cannot compare it with its checksums; no snapshot was deleted"),
-    }
+        trusted => trusted?,
+    };
+    // Not by the name again, which may be relative to a directory that another host has renamed.
+    let inside = Path::new("/").join(decode(&trusted.inside));
+    let path = trusted.mount.point.join(inside.strip_prefix(&trusted.mount.root)?);
+    let disk = Disk::named(&path).map_err(map_timeout)?;
+    ensure_same(name, &disk, &trusted)?;
+    let ended = |index, deleted: Result<()>| ended(index, deleted.map_err(map_timeout));
+    long_waits::show_during(&disk.mount, || snapshots::delete(&disk, leaving, mode, ended))
+        .map_err(map_timeout)
 }
 
-/// Whether a deletion goes on after this failure to pass checksums on. A scrub makes new ones.
-fn may_lose_checksums(error: &anyhow::Error) -> bool {
-    let failure = failure_of(error);
-    match failure.kind {
-        // A full volume must still be pruned, and so must one with an older daemon.
-        ErrorKind::NoSpace | ErrorKind::UnknownRequest => true,
-        // The daemon's socket is missing.
-        ErrorKind::NotFound
-            if error.downcast_ref().is_some_and(|cause: &HostError| !cause.is_refusal()) =>
-        {
-            false
-        }
-        // Another command uses or has deleted a snapshot.
-        ErrorKind::Busy | ErrorKind::NotFound => true,
-        // Each deletion is refused.
-        ErrorKind::Denied | ErrorKind::NotADisk => true,
-        ErrorKind::Corrupt => false,
-        // The state of the disk allows no reader.
-        _ => failure.condition.is_some(),
+fn map_timeout(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().is_some_and(HostError::is_timeout) {
+        true => CouldNotRun(format!("{error:#}")).into(),
+        false => error,
     }
 }
 
-/// Deletes an expired snapshot by its ID, so that one that has taken its name meanwhile stays.
-pub fn expired_snapshot(disk: &Path, Snapshot { name, id, .. }: &Snapshot) -> Result<()> {
-    let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
-    ensure_guarded(&mount)?;
-    let request = request::DeleteSnapshotWithId { path, name: name.clone(), id: id.clone() };
-    match location::call(&mount, request) {
-        // Another command has deleted it meanwhile.
-        Err(e) if is_reply(&e, &ErrorKind::NotFound) => Ok(()),
-        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
-            refuse!(
-                UnknownRequest,
-                "the daemon is too old; `lunfs restart {}` replaces it",
-                shown(&mount.point)
-            )
-        }
-        reply => reply.map(drop),
-    }
+/// Fails unless two lookups of a name have found the same file.
+fn ensure_same(name: &Path, disk: &Disk, Resolved { mount, inside }: &Resolved) -> Result<()> {
+    require!(
+        disk.mount.is(mount) && disk.path() == *inside,
+        Failed,
+        "the directory of {} was just renamed or unmounted; nothing was done",
+        shown(name)
+    );
+    Ok(())
 }
 
 /// For a dry run: fails if the role of a disk would keep its snapshot.
@@ -222,16 +198,5 @@ mod tests {
         assert!(!is_deleted(reply(ErrorKind::NotADisk), false));
         assert!(failures_to_look().into_iter().all(|error| !is_deleted(error, false)));
         assert!(failures_to_look().into_iter().all(|error| is_deleted(error, true)));
-    }
-
-    /// After a time-out, `snapshot prune` deleted the only snapshot that had checksums.
-    #[test]
-    fn a_prune_gives_up_checksums_for_lack_of_space_but_not_after_a_failure() {
-        assert!(may_lose_checksums(&reply(ErrorKind::NoSpace)));
-        assert!(may_lose_checksums(&io::Error::from(Errno::NOSPC).into()));
-        assert!(!may_lose_checksums(&reply(ErrorKind::Corrupt)));
-        assert!(may_lose_checksums(&reply(ErrorKind::NotFound)));
-        assert!(!may_lose_checksums(&HostError::io("no socket", Errno::NOENT).into()));
-        assert!(!failures_to_look().iter().any(may_lose_checksums));
     }
 }

@@ -16,7 +16,7 @@ use crate::mirror::{self, Mirror, has_role, prefix_for, role_for};
 use crate::plan::{TEMPORARY, is_of_routine};
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
-use crate::{reader, scrub};
+use crate::{reader, scrub, snapshots};
 
 /// What to copy.
 pub struct CopyRequest<'a> {
@@ -79,8 +79,9 @@ fn copy_contents(
     if with_traits {
         traits::apply(&traits, partial, Scope::Other)?;
     }
-    partial
-        .delete_snapshots(|version| version.name.starts_with(TEMPORARY) || !is_wanted(version))?;
+    snapshots::discard(partial, |version| {
+        version.name.starts_with(TEMPORARY) || !is_wanted(version)
+    })?;
     partial.set_identity(None, source.is_raw()?)?;
     partial.set_boot_trace(&source.boot_trace()?)?;
     mirror.target.complete()?;
@@ -96,7 +97,7 @@ fn copy_contents(
 
 fn finish(source: &Disk, to: &Disk) -> Result<()> {
     let prefix = prefix_for(&to.history()?);
-    source.delete_snapshots(|version| version.name.starts_with(&prefix))?;
+    snapshots::discard(source, |version| version.name.starts_with(&prefix))?;
     // It is a disk of its own, whose next snapshots are not those of the source.
     to.set_xattr(LINEAGE_XATTR, None)?;
     to.set_role(None, None)
@@ -115,5 +116,5 @@ pub fn forget(deleted: &History) -> Result<()> {
         .filter(|role| matches!(role.kind, RoleKind::Copying | RoleKind::Incoming));
     let Some(peer) = role.and_then(|role| role.peer) else { return Ok(()) };
     let source = Disk::find(decode(&peer.path).as_ref())?;
-    source.delete_snapshots(|version| version.name.starts_with(&prefix_for(deleted)))
+    snapshots::discard(&source, |version| version.name.starts_with(&prefix_for(deleted)))
 }

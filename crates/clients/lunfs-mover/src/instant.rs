@@ -28,7 +28,7 @@ use crate::room::{Room, space_of};
 use crate::scrub::{self, Verified};
 use crate::supply::Image;
 use crate::traits::{self, Scope};
-use crate::{overlay, pipeline};
+use crate::{overlay, pipeline, snapshots};
 
 const DIRECTORY: &str = ".lunfs/sources";
 
@@ -97,7 +97,9 @@ pub fn copy(source: &Disk, snapshot: Option<&str>, to: &Disk, options: &Options)
             overlay::ensure_same_files(&needed, source, to)?;
         }
         if !options.accepts_damage {
-            scrub::inherit(source, &clone)?;
+            if !scrub::inherit(source, &clone)? {
+                snapshots::discard(&clone, |_| true)?;
+            }
             // By this, `backup mend` finds the backups of the original for the clone.
             clone.set_xattr(LINEAGE_XATTR, source.lineage()?.as_ref().map(String::as_bytes))?;
         }
@@ -126,7 +128,7 @@ fn release(clone: &Disk) -> Result<()> {
     clone.set_xattr(NEEDED_BY_XATTR, None)?;
     let history = clone.history()?;
     // Its snapshot only keeps checksums. If that stays, the daemon logs the unlink as its loss.
-    drop(clone.delete_snapshots(|_| true));
+    drop(snapshots::discard(clone, |_| true));
     clone.unlink().map(|()| scrub::forget(&clone.mount, &history))
 }
 

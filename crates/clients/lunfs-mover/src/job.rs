@@ -118,14 +118,22 @@ impl Pace {
         self.state().progress = StepProgress { step, done: 0, total };
     }
 
+    /// Fails once the work is cancelled or stopped.
+    pub(crate) fn ensure_running(&self) -> Result<()> {
+        let state = self.state();
+        require!(!state.is_cancelled, Failed, "the job was cancelled");
+        if let Some(why) = &state.stopped {
+            refuse!(Failed, "{why}");
+        }
+        Ok(())
+    }
+
     /// Waits until `bytes` may be moved. Fails once the work is cancelled.
     pub fn admit(&self, bytes: u64) -> Result<()> {
         loop {
-            let (mut state, now) = (self.state(), Instant::now());
-            require!(!state.is_cancelled, Failed, "the job was cancelled");
-            if let Some(why) = &state.stopped {
-                refuse!(Failed, "{why}");
-            }
+            self.ensure_running()?;
+            let mut state = self.state();
+            let now = Instant::now();
             let allowed = state.allowed.filter(|_| state.heeds_guests);
             let rate = self.rate.into_iter().chain(allowed).min().filter(|_| !state.is_urgent);
             let wait = match rate {
@@ -186,31 +194,41 @@ impl Pace {
     ) -> Follower {
         mounts.dedup_by_key(|mount| mount.device);
         let pace = Arc::clone(self);
+        let mut throttle = Throttle::default();
+        let mut old_load = load_of(&mounts);
+        let mut old_bytes = 0;
+        Follower::every(TICK, move || {
+            let load = load_of(&mounts);
+            let bytes = pace.state().summary.bytes;
+            let in_tick = Load {
+                requests: load.requests.saturating_sub(old_load.requests),
+                time_us: load.time_us.saturating_sub(old_load.time_us),
+            };
+            pace.state().allowed = throttle.next(in_tick, bytes - old_bytes);
+            (old_load, old_bytes) = (load, bytes);
+            let progress = pace.state().progress;
+            if !report(progress) {
+                pace.state().is_cancelled = true;
+            }
+        })
+    }
+}
+
+/// A thread that accompanies some work, and ends on drop.
+pub struct Follower(Option<(Sender<()>, JoinHandle<()>)>);
+
+impl Follower {
+    /// Calls `tick` after each period.
+    pub(crate) fn every(period: Duration, mut tick: impl FnMut() + Send + 'static) -> Follower {
         let (running, ended) = channel();
         let thread = std::thread::spawn(move || {
-            let mut throttle = Throttle::default();
-            let (mut old_load, mut old_bytes) = (load_of(&mounts), 0);
-            while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-                let load = load_of(&mounts);
-                let bytes = pace.state().summary.bytes;
-                let in_tick = Load {
-                    requests: load.requests.saturating_sub(old_load.requests),
-                    time_us: load.time_us.saturating_sub(old_load.time_us),
-                };
-                pace.state().allowed = throttle.next(in_tick, bytes - old_bytes);
-                (old_load, old_bytes) = (load, bytes);
-                let progress = pace.state().progress;
-                if !report(progress) {
-                    pace.state().is_cancelled = true;
-                }
+            while ended.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
+                tick();
             }
         });
         Follower(Some((running, thread)))
     }
 }
-
-/// The thread of [`Pace::follow`], which ends on drop.
-pub struct Follower(Option<(Sender<()>, JoinHandle<()>)>);
 
 impl Drop for Follower {
     fn drop(&mut self) {

@@ -13,6 +13,7 @@
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
 //! | `scrub` | the checksums of snapshots, and the reader that verifies them |
+//! | `snapshots` | deleting snapshots |
 //! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
@@ -42,6 +43,7 @@ pub mod relocate;
 pub mod room;
 pub mod scrub;
 pub mod send;
+pub mod snapshots;
 pub mod stream;
 pub mod supply;
 pub mod target;

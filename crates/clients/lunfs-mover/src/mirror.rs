@@ -16,7 +16,7 @@ use crate::reader::{self, Damage, Difference, Reader, Readers};
 use crate::room::with_provisioning;
 use crate::scrub::Verified;
 use crate::target::{Target, is_blank, state_of};
-use crate::{offload, overlay, scrub, traits};
+use crate::{offload, overlay, scrub, snapshots, traits};
 
 /// A request costs more than this much data. Block by block, the mover could not catch up with a
 /// guest.
@@ -96,7 +96,7 @@ pub fn abort(source: &Disk, to: &Disk, kind: &RoleKind) -> Result<()> {
             "the move of {from} has committed: repeat it without --abort"
         );
         // First: after a crash in between, only the target would tell their names.
-        source.delete_snapshots(|version| version.name.starts_with(&prefix_for(&history)))
+        snapshots::discard(source, |version| version.name.starts_with(&prefix_for(&history)))
     });
     job.end(prepared, format!("{shown} is given up"))?;
     partial.delete().map(|()| scrub::forget(&partial.mount, &history))
@@ -171,7 +171,7 @@ impl<'a> Mirror<'a> {
             |version: &&Version| !version.name.starts_with(TEMPORARY) && is_wanted(version);
         let wanted: Vec<Version> = all.iter().filter(is_wanted).chain([last]).cloned().collect();
         all.push(last.clone());
-        self.target.disk.delete_snapshots(|version| !all.contains(version))?;
+        snapshots::discard(&self.target.disk, |version| !all.contains(version))?;
         let state = self.target.state()?;
         let mut readers = Readers::new(self.target.job.options.accepts_damage);
         let deltas = plan(&self.target.lineage, &all, &wanted, &state);
@@ -204,7 +204,7 @@ impl<'a> Mirror<'a> {
     /// Deletes its own snapshots of the source, other than `kept`.
     pub fn prune(&self, kept: Option<&Version>) -> Result<()> {
         assert!(self.prefix.starts_with(TEMPORARY), "a transfer deletes no snapshot of a user");
-        self.source.delete_snapshots(|version| {
+        snapshots::discard(self.source, |version| {
             version.name.starts_with(&self.prefix) && Some(version) != kept
         })
     }

@@ -3,7 +3,10 @@
 //! Invariant: a replica's current state holds nothing that none of its snapshots has, other than
 //! the first part of the next one. So it may be discarded.
 
-use std::io::Read;
+mod eviction;
+mod input;
+
+use std::io::{BufReader, Read};
 
 use anyhow::{Context, Result};
 use lunfs_api::reply::JobKind;
@@ -16,13 +19,16 @@ use lunfs_format::xattr::{
 };
 use lunfs_rules::disk_state::{Condition, Operation};
 
+use self::eviction::Contender;
 use crate::job::{Disks, Job, Options, Summary};
-use crate::pipeline;
 use crate::plan::{Delta, REPLICATED, State, TEMPORARY, id_of};
 use crate::scrub::{self, Scrub, is_damage, patches};
 use crate::stream::{Begin, Change, Reader, Trailer};
 use crate::target::{self, Target, current_of, state_of};
 use crate::traits::{self, Scope};
+use crate::{pipeline, snapshots};
+
+pub use self::input::Input;
 
 /// Begins the name of the snapshot that keeps a demoted disk's last state.
 const DEMOTED: &str = "demoted-";
@@ -58,7 +64,11 @@ pub fn ensure_replica(disk: &Disk) -> Result<()> {
 }
 
 /// Applies a stream to a replica, which a full stream creates.
-pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -> Result<Summary> {
+pub fn receive(
+    order: &ReceiveRequest<'_>,
+    from: BufReader<Input>,
+    options: &Options,
+) -> Result<Summary> {
     let ReceiveRequest { to, promotes, has_new_source } = *order;
     let mut stream = Reader::new(from)?;
     let first = stream.begin()?;
@@ -77,9 +87,11 @@ pub fn receive(order: &ReceiveRequest<'_>, from: impl Read, options: &Options) -
         target::create(&disk, &first.lineage, &role)?;
     }
     ensure_replica(&disk)?;
-    let job = Job::start(JobKind::Receive, &Disks::Writes(&disk, None), options)?;
+    let job = Contender::Stream.start(&disk, options)?;
     let mut last = String::new();
     let all = || {
+        let is_stalled = stream.input().get_mut().follow(&job.pace);
+        let _watch = eviction::watch(&disk, &job, is_stalled)?;
         let mut target = locked_replica(&disk, &job)?;
         if has_new_source
             && first.lineage != target.lineage
@@ -174,7 +186,7 @@ fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
 fn delete_earlier_states(target: &Target<'_>) -> Result<()> {
     let history = target.disk.history()?;
     let current = current_of(&target.lineage, &history).context("it has no snapshot")?;
-    target.disk.delete_snapshots(|version| {
+    snapshots::discard(&target.disk, |version| {
         version.name.starts_with(TEMPORARY) && version.created < current.created
     })
 }
@@ -361,30 +373,30 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
         }
         RoleKind::Moved if force && snapshot.is_none() => {
             disk.set_role(None, None)?;
-            return disk
-                .delete_snapshots(|version| version.name.starts_with(TEMPORARY))
+            return snapshots::discard(disk, |version| version.name.starts_with(TEMPORARY))
                 .map(|()| None);
         }
         _ => disk.check(Operation::Receive)?,
     }
-    let job = Job::start(JobKind::Receive, &Disks::Writes(disk, None), &Options::default())?;
+    let options = &Options::default();
+    let job = match role.kind {
+        RoleKind::Incoming => Job::start(JobKind::Receive, &Disks::Writes(disk, None), options)?,
+        _ => {
+            // A promotion that is refused anyway must not end a stream.
+            let version = version_to_promote(disk, &role, snapshot, force)?;
+            if !force {
+                disk.check_data(Operation::Promote, version.as_ref().map(|it| &*it.name))?;
+            }
+            Contender::Promotion.start(disk, options)?
+        }
+    };
     let mut promoted = None;
     let mut promote = || {
         let mut target = match role.kind {
             RoleKind::Incoming => Target::new(disk, &job, &disk.lineage()?.unwrap_or_default())?,
             _ => locked_replica(disk, &job)?,
         };
-        promoted = match snapshot {
-            Some(name) => Some(disk.version(name)?),
-            None if force
-                && role.kind == RoleKind::Replica
-                && disk.history()?.versions.is_empty() =>
-            {
-                None
-            }
-            None if force => Some(last_received(disk)?),
-            None => Some(latest(disk).and_then(|last| ensure_whole_vm(disk, last))?),
-        };
+        promoted = version_to_promote(disk, &role, snapshot, force)?;
         let promotes = promoted.as_ref().map(|version| version.name.clone());
         let taken = scrub::adopt(disk);
         if !force {
@@ -398,10 +410,26 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
         }
         let (path, role, unchanged_since, accepts_damage) = (disk.path(), None, None, force);
         disk.call(request::SetRole { path, role, unchanged_since, promotes, accepts_damage })?;
-        disk.delete_snapshots(|version| version.name.starts_with(TEMPORARY))
+        snapshots::discard(disk, |version| version.name.starts_with(TEMPORARY))
     };
     let done = promote();
     job.end(done, format!("{shown} is promoted")).map(|_| promoted)
+}
+
+/// `None`: the replica has no snapshot, and is promoted with what it holds.
+fn version_to_promote(
+    disk: &Disk,
+    role: &Role,
+    snapshot: Option<&str>,
+    force: bool,
+) -> Result<Option<Version>> {
+    let is_replica = role.kind == RoleKind::Replica;
+    Ok(Some(match snapshot {
+        Some(name) => disk.version(name)?,
+        None if force && is_replica && disk.history()?.versions.is_empty() => return Ok(None),
+        None if force => last_received(disk)?,
+        None => ensure_whole_vm(disk, latest(disk)?)?,
+    }))
 }
 
 fn take_version(target: &mut Target<'_>, version: &Version) -> Result<()> {
@@ -429,7 +457,7 @@ pub fn demote(disk: &Disk) -> Result<Version> {
     let version = disk.snapshot(DEMOTED)?;
     demote(&version).inspect_err(|error| {
         if is_reply(error, &ErrorKind::Busy) {
-            drop(disk.delete_snapshots(|other| *other == version));
+            drop(snapshots::discard(disk, |other| *other == version));
         }
     })
 }

@@ -36,7 +36,7 @@ use crate::mirror::{self, Mirror, has_role, role_for};
 use crate::plan::{TEMPORARY, id_of};
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
-use crate::{archived, reader, scrub};
+use crate::{archived, reader, scrub, snapshots};
 
 pub use self::link::old_name;
 pub use self::space::{estimate, interrupt, is_source_low};
@@ -189,7 +189,7 @@ pub fn free_snapshots(disk: &Disk) -> Result<()> {
     if history.role.is_some() || !history.versions.iter().any(is_of_move) {
         return Ok(());
     }
-    disk.delete_snapshots(is_of_move).and_then(|()| merge(disk))
+    snapshots::discard(disk, is_of_move).and_then(|()| merge(disk))
 }
 
 /// Returns the space of deleted snapshots now, unless that is left to the host of the guest.

@@ -16,6 +16,7 @@ use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, State, TEMPORARY, id_of, is_of_routine, plan};
 use crate::reader::{self, Damage, Hold, Reader, Readers};
 use crate::scrub::{Verified, patches};
+use crate::snapshots;
 use crate::stream::{Begin, Change, Writer};
 use crate::traits::{self, Scope};
 
@@ -58,12 +59,12 @@ pub fn send(order: &SendRequest<'_>, to: impl Write, options: &Options) -> Resul
 fn with_current_state(source: &Disk, work: impl FnOnce(Version) -> Result<()>) -> Result<()> {
     let prefix = format!("{TEMPORARY}{CURRENT}");
     // A daemon's crash has left these, unless another command holds them.
-    drop(source.delete_snapshots(|version| version.name.starts_with(&prefix)));
+    drop(snapshots::discard(source, |version| version.name.starts_with(&prefix)));
     let name = unique(&prefix);
     let hold = Hold::new(source, &name, Some(Scratch::Snapshot), Damage::Accepted)?;
     let done = source.snapshot_as(&name).and_then(work);
     hold.discard();
-    done.and(source.delete_snapshots(|version| version.name == name))
+    done.and(snapshots::discard(source, |version| version.name == name))
 }
 
 fn deltas(order: &SendRequest<'_>, lineage: &str, last: &Version) -> Result<Vec<Delta>> {
@@ -163,7 +164,8 @@ impl<W: Write> Sender<'_, W> {
         let read = |piece: Piece| {
             let bytes = read(&from, piece, job)?;
             Ok(match is_blank(&bytes) {
-                true if is_zeroed => None,
+                // Zeroes that had to be read are sent, so that the receiver sees progress.
+                true if is_zeroed && !piece.has_data => None,
                 true => Some(Change::new(Piece { has_data: false, ..piece }, Vec::new())),
                 false => Some(Change::new(piece, bytes)),
             })

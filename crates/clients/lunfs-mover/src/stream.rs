@@ -12,6 +12,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use crc32c::crc32c;
@@ -24,6 +25,8 @@ use crate::pipeline::{PIECE, Piece};
 
 const SIGNATURE: &[u8; 8] = b"LUNFSND1";
 const HEADER: usize = 36;
+/// Frames of zeroes would take hours to fill a buffer, and both ends give up on a silent stream.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 const BEGIN: u32 = 1;
 const DATA: u32 = 2;
@@ -132,13 +135,14 @@ struct Link {
 pub struct Writer<W> {
     to: W,
     link: Link,
+    flushed: Instant,
 }
 
 impl<W: Write> Writer<W> {
     /// Writes the signature.
     pub fn new(mut to: W) -> Result<Writer<W>> {
         to.write_all(SIGNATURE).context("cannot write the stream")?;
-        Ok(Writer { to, link: Link::default() })
+        Ok(Writer { to, link: Link::default(), flushed: Instant::now() })
     }
 
     /// Begins a version.
@@ -152,7 +156,8 @@ impl<W: Write> Writer<W> {
 
     /// Adds the next range.
     pub fn change(&mut self, change: &Change) -> Result<()> {
-        self.frame(if change.piece.has_data { DATA } else { ZERO }, change)
+        self.frame(if change.piece.has_data { DATA } else { ZERO }, change)?;
+        if self.flushed.elapsed() > FLUSH_INTERVAL { self.flush() } else { Ok(()) }
     }
 
     /// Ends a version.
@@ -167,6 +172,11 @@ impl<W: Write> Writer<W> {
 
     fn mark(&mut self, kind: u32) -> Result<()> {
         self.frame(kind, &Change::new(Piece { at: 0, len: 0, has_data: false }, Vec::new()))?;
+        self.flush()
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.flushed = Instant::now();
         self.to.flush().context("cannot write the stream")
     }
 
@@ -207,6 +217,11 @@ impl<R: Read> Reader<R> {
             "the stream is damaged, or needs a later version of lunfs"
         );
         Ok(reader)
+    }
+
+    /// Its input, which the caller must not read.
+    pub fn input(&mut self) -> &mut R {
+        &mut self.from
     }
 
     /// The next version; `None` at the end of the stream.

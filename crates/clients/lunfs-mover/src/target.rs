@@ -22,6 +22,7 @@ use rustix::fs::OFlags;
 use crate::job::Job;
 use crate::plan::{Delta, State, TEMPORARY, id_of};
 use crate::room::Room;
+use crate::snapshots;
 
 /// The most work that a crash repeats.
 const CHECKPOINT: Duration = Duration::from_secs(2);
@@ -233,7 +234,7 @@ impl<'a> Target<'a> {
         require!(is_unfinished, Invalid, "{} is no unfinished copy", self.disk.shown());
         self.equals = None;
         self.set_role(&Role { current: None, pending: None, is_complete: false, ..role })?;
-        self.disk.delete_snapshots(|_| true)
+        snapshots::discard(&self.disk, |_| true)
     }
 
     /// Notes that the disk lacks only its name, whichever it has later.

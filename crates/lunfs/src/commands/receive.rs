@@ -77,7 +77,9 @@ pub fn run(
     options.is_forced = *force;
     let order =
         receive::ReceiveRequest { to: &disk, promotes: *promote, has_new_source: *new_source };
-    let receive = || receive::receive(&order, io::stdin().lock(), &options);
+    // A user's pipe may pause for any time, as for the next tape.
+    let input = receive::Input::stdin(None)?;
+    let receive = || receive::receive(&order, input, &options);
     report(disk.shown(), "is received", *json, || {
         lunfs_expected::receiving(&disk, *monitor, receive)
     })?;

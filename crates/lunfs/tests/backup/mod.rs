@@ -16,7 +16,7 @@ mod proxmox;
 mod proxy;
 mod released;
 mod rounds;
-mod scrubs;
+pub mod scrubs;
 mod servers;
 mod settings;
 pub mod site;

@@ -20,13 +20,17 @@ fn flip_on_lun(site: &Site, image: &str, at: u64) {
     image.sync_all().unwrap();
 }
 
-/// Flips a bit of a disk that is not being merged. The volume at `other` is in `other.img`.
+/// Flips a bit of a disk that is not being merged. A mount `other` or `far` has its own image.
 pub fn flip(site: &Site, version: &str, at: u64) {
     let map = json(&site.fixture, &["disk", "map", version]);
     let number = |run: &Value, key| run[key].as_u64().unwrap();
     let run =
         map["map"].as_array().unwrap().iter().rfind(|run| number(run, "start") <= at).unwrap();
-    let image = if version.starts_with("other/") { "other.img" } else { "volume.img" };
+    let image = match version.split_once('/') {
+        Some(("other", _)) => "other.img",
+        Some(("far", _)) => "far.img",
+        _ => "volume.img",
+    };
     flip_on_lun(site, image, number(run, "offset") + at - number(run, "start"));
 }
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
+mod dead_senders;
 mod expected;
 mod nights;
 mod replication;

@@ -3,6 +3,7 @@
 use lunfs_needs::test_needs;
 
 use super::{codes, kill, snapshots, start, with_far_site};
+use crate::backup::scrubs::flip;
 use crate::backup::site::Site;
 
 const VIRSH: &str = r#"#!/bin/sh
@@ -85,4 +86,52 @@ fn a_failback_finds_its_original_and_no_promotion_goes_back_in_time() {
         lunfs replicate far/one/d --to $PWD/a; lunfs disk promote a/d; cmp a/d far/one/d");
     site.ok("lunfs disk create far/e --size 1M");
     site.refused("lunfs replicate --each a/e far/e --to $PWD/far/one", "the same replica");
+}
+
+/// Streams of small writes bring no checksums. Retention then deleted the only snapshot that had
+/// any, and a damaged replica was promoted.
+#[test_needs(fuse)]
+fn a_replica_keeps_its_checksums_whoever_deletes_its_first_snapshot() {
+    for (keep, delete) in [(2, ""), (9, "--force"), (9, "--")] {
+        let site = Site::new("sums");
+        let _far = with_far_site(&site);
+        let run = format!("lunfs replicate a/d --to far:$PWD/far --keep {keep}");
+        site.ok(&format!(
+            "lunfs disk create a/d --size 2M; head -c 2M /dev/urandom 1<>a/d
+            {run}; put a/d 0 1; {run}; put a/d 0 1; {run}"
+        ));
+        if !delete.is_empty() {
+            let first = &snapshots(&site, "far/d")[0];
+            site.ok(&format!("lunfs snapshot delete {delete} far/d@{first}"));
+        }
+        let kept = snapshots(&site, "far/d");
+        assert_eq!(kept.len(), 2);
+        assert_eq!(site.ok("ls far/.lunfs/scrub | grep -c -- -"), "1");
+        site.ok("lunfs disk merge far/d");
+        flip(&site, &format!("far/d@{}", kept[1]), 1 << 20);
+        assert!(!site.run("lunfs scrub far").status.success(), "{delete}");
+        site.refused("lunfs disk promote far/d", "damage");
+    }
+}
+
+/// The finding passed only to the newest snapshot, which had overwritten the damage.
+#[test_needs(fuse)]
+fn a_finding_stays_with_the_next_snapshot_and_damaged_checksums_stop_the_retention() {
+    let site = Site::new("findings");
+    let _far = with_far_site(&site);
+    let run = "lunfs replicate a/d --to far:$PWD/far --keep 2";
+    site.ok(&format!(
+        "lunfs disk create a/d --size 2M; head -c 2M /dev/urandom 1<>a/d; {run}; put a/d 0 1; {run}"
+    ));
+    let first = snapshots(&site, "far/d").remove(0);
+    site.ok("for f in far/.lunfs/scrub/*-*; do echo x >$f; done");
+    site.ok(&format!("{run} 2>&1 | grep 'stays.*scrub --accept'; lunfs scrub --accept far"));
+    assert_eq!(snapshots(&site, "far/d")[0], first);
+
+    site.ok("lunfs disk create a/e --size 1M; put a/e 0 256; lunfs snapshot create a/e@one
+        lunfs scrub a");
+    flip(&site, "a/e@one", 5000);
+    site.ok("! lunfs scrub a; lunfs snapshot create a/e@two; put a/e 0 64
+        lunfs snapshot create a/e@three; lunfs snapshot delete --force a/e@one");
+    site.refused("lunfs clone a/e@two a/copy", "damage");
 }

@@ -47,6 +47,8 @@ pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
 pub const ORIGINAL_XATTR: &[u8] = b"trusted.lunfs-original";
 /// On a replica that is one of several of a VM: the last snapshot that all of them have received.
 pub const TOGETHER_XATTR: &[u8] = b"trusted.lunfs-together";
+/// On a replica: each change asks its receiver to end.
+pub const EVICT_XATTR: &[u8] = b"trusted.lunfs-evict";
 /// The identity of the VM from which a disk was imported.
 pub const IMPORTED_XATTR: &[u8] = b"trusted.lunfs-imported";
 /// The same for that VM in any state, by which a repeated import finds its ID.

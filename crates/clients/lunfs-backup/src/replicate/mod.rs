@@ -27,6 +27,7 @@ use lunfs_expected::{Expectations, Limit, REPLICA_AGE_MAX};
 use lunfs_format::xattr::ORIGINAL_XATTR;
 use lunfs_mover::plan::{REPLICATED, State, digest, id_of};
 use lunfs_mover::send::{SendRequest, send};
+use lunfs_mover::snapshots::{self, Leaving, Mode};
 use lunfs_mover::{job, traits};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::now_ms;
@@ -107,6 +108,23 @@ fn print(ReplicatedSubject { name, snapshot, error, transferred }: &ReplicatedSu
         }
         (None, None) => outln!("{name}: skipped, since it is recent or being sent"),
     }
+}
+
+/// Deletes snapshots of replication. A failure is a warning, and the next run tries again: one may
+/// be in use, as by an export or a test.
+fn delete_old<'a>(disk: &Disk, names: impl IntoIterator<Item = &'a str>) {
+    let leaving = Vec::from_iter(names.into_iter().map(|name| Leaving { name, id: None }));
+    let is_own = |snapshot: &Leaving<'_>| snapshot.name.starts_with(REPLICATED);
+    assert!(leaving.iter().all(is_own), "replication deletes no snapshot of a user");
+    let warn = |result: Result<()>| {
+        if let Err(why) = result {
+            errln!("an old snapshot of {} stays: {why:#}", disk.shown());
+        }
+    };
+    warn(snapshots::delete(disk, &leaving, Mode::Routine, |_, deleted| {
+        warn(deleted);
+        Ok(())
+    }));
 }
 
 struct Run<'a> {
@@ -214,13 +232,7 @@ impl<'a> Run<'a> {
         }
         let unfinished = plan::unfinished(&all);
         for (disk, snapshots) in pair.source.disks.iter().zip(&all) {
-            for name in plan::unneeded(snapshots, unfinished, self.options.keep_local.into()) {
-                assert!(name.starts_with(REPLICATED), "replication deletes no snapshot of a user");
-                // It may be in use, as by an export.
-                if let Err(why) = disk.delete_snapshots(|version| version.name == name) {
-                    errln!("an old snapshot stays: {why:#}");
-                }
-            }
+            delete_old(disk, plan::unneeded(snapshots, unfinished, self.options.keep_local.into()));
         }
         Ok(unfinished.map(Into::into))
     }

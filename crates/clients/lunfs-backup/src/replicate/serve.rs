@@ -1,6 +1,6 @@
 //! `lunfs replicate --serve`: answers one request at the site of the replicas.
 
-use std::io::{self, BufRead, Read as _};
+use std::io::{BufRead, Read as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_format::xattr::{ORIGINAL_XATTR, TOGETHER_XATTR};
 use lunfs_mover::plan::REPLICATED;
-use lunfs_mover::receive::{self, ReceiveRequest};
+use lunfs_mover::receive::{self, Input, ReceiveRequest};
 use lunfs_paths::resolve::{self, Target};
 use lunfs_paths::series;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln};
 
-use super::site::{Action, Replica, ReplicatedVm, Reply, Request};
+use super::site::{Action, Replica, ReplicatedVm, Reply, Request, SILENCE_MAX};
 use crate::placement::{self, Beside};
 
 /// A request has a definition, UEFI variables and the state of a TPM at most.
@@ -24,7 +24,8 @@ const REQUEST_MAX: u64 = 64 << 20;
 
 /// Reads the request from stdin, and prints the reply.
 pub fn run() -> Result<()> {
-    let (mut input, mut line) = (io::stdin().lock(), String::new());
+    let mut input = Input::stdin(Some(SILENCE_MAX))?;
+    let mut line = String::new();
     input.by_ref().take(REQUEST_MAX).read_line(&mut line)?;
     let Request { dir, replicas: wanted, action } = serde_json::from_str(&line)
         .context("the request is invalid, or of a later version: upgrade this machine")?;
@@ -45,13 +46,17 @@ pub fn run() -> Result<()> {
             summary.warning.inspect(|warning| errln!("{warning}"));
         }
         Action::Conclude { snapshot, kept, vm } => {
-            conclude(&replicas, &snapshot, kept, vm)?;
+            conclude(&replicas, &snapshot, vm)?;
             for (replica, Replica { disk, .. }) in replicas.iter().zip(&wanted) {
                 replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
                 replica.set_xattr(
                     TOGETHER_XATTR,
                     (replicas.len() > 1).then_some(snapshot.as_bytes()),
                 )?;
+            }
+            // Last: after a crash before this, a promotion still finds the earlier snapshot.
+            for replica in &replicas {
+                prune(replica, &snapshot, kept)?;
             }
         }
     }
@@ -114,12 +119,7 @@ fn state(replica: &Disk) -> Result<String> {
     Ok(receive::state(replica)?.to_string())
 }
 
-fn conclude(
-    replicas: &[Disk],
-    snapshot: &str,
-    kept: usize,
-    vm: Option<ReplicatedVm>,
-) -> Result<()> {
+fn conclude(replicas: &[Disk], snapshot: &str, vm: Option<ReplicatedVm>) -> Result<()> {
     // Only then may their older snapshots go, and is the definition not that of a running VM.
     receive::common_snapshot(replicas, Some(snapshot))?;
     if let Some(ReplicatedVm { definition, disks }) = &vm {
@@ -128,16 +128,14 @@ fn conclude(
         let (stem, write) = (&format!("{}.replica", definition.name), placement::replace);
         Beside { definition, stem, disks, version: snapshot, write }.write_all()?;
     }
-    for replica in replicas {
-        let mut own = replica.history()?.versions;
-        own.retain(|version| version.name.starts_with(REPLICATED) && version.name != snapshot);
-        own.truncate(own.len().saturating_sub(kept.saturating_sub(1)));
-        for old in own {
-            // It may be in use, as for a test. The next run tries again.
-            if let Err(why) = replica.delete_snapshots(|version| *version == old) {
-                errln!("an old snapshot stays: {why:#}");
-            }
-        }
-    }
+    Ok(())
+}
+
+/// Leaves `kept` snapshots of replication, with `last` among them.
+fn prune(replica: &Disk, last: &str, kept: usize) -> Result<()> {
+    let mut old = replica.history()?.versions;
+    old.retain(|version| version.name.starts_with(REPLICATED) && version.name != last);
+    old.truncate(old.len().saturating_sub(kept.saturating_sub(1)));
+    super::delete_old(replica, old.iter().map(|version| &*version.name));
     Ok(())
 }

@@ -24,8 +24,9 @@ const SSH_OPTIONS: [&str; 4] =
     ["BatchMode=yes", "ConnectTimeout=20", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
 /// The exit code of ssh for its own failures.
 const UNREACHABLE: i32 = 255;
-/// A request fails if the other site takes no byte and gives no reply for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// Each end gives a request up if the other one is silent for this long. A sender of 0.6.0 is
+/// silent while it reads zeroes.
+pub const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
 

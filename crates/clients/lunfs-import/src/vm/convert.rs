@@ -18,6 +18,7 @@ use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refusal, require};
 use lunfs_format::xattr::CONVERSION_XATTR;
+use lunfs_mover::snapshots;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::kill_on_parent_exit;
 use lunfs_terminal::out::errln;
@@ -73,7 +74,7 @@ fn roll_back(disks: &[Disk], name: &str) -> Result<()> {
     }
     // After the last rollback: a crash in between would leave half a conversion unmarked.
     set_mark(disks, None)?;
-    disks.iter().try_for_each(|disk| disk.delete_snapshots(|version| version.name == name))
+    disks.iter().try_for_each(|disk| snapshots::discard(disk, |version| version.name == name))
 }
 
 /// Rolls back a conversion that was killed, unless the user has deleted its snapshot.

@@ -14,11 +14,11 @@ use lunfs_client::job;
 use lunfs_format::Feature;
 use lunfs_format::xattr::{IMPORTED_VM_XATTR, IMPORTED_XATTR, LINEAGE_XATTR};
 use lunfs_image::survey::VmDisk;
-use lunfs_mover::instant;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::{TEMPORARY, digest, id_of};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
+use lunfs_mover::{instant, snapshots};
 use lunfs_terminal::out::errln;
 
 use super::inspect::{self, BASE_SNAPSHOT, milestone_name, whole_identity};
@@ -229,7 +229,7 @@ impl<'a> Transfer<'a> {
         }
         let plan = plan(&target.lineage, &self.levels(&from), &target.state()?);
         // Before any stage: after a crash, an old snapshot would count with a new milestone.
-        target.disk.delete_snapshots(|version| !plan.valid.contains(version))?;
+        snapshots::discard(&target.disk, |version| !plan.valid.contains(version))?;
         for Stage { links, delta } in &plan.stages {
             let chain = &from.chain.prefix(links.end);
             pace.begin(TransferStep::Copying, chain.size());
@@ -329,7 +329,7 @@ impl<'a> Transfer<'a> {
             "another import has written {}: delete it",
             to.shown()
         );
-        to.delete_snapshots(|version| version.name.starts_with(TEMPORARY))?;
+        snapshots::discard(to, |version| version.name.starts_with(TEMPORARY))?;
         to.set_xattr(LINEAGE_XATTR, None)?;
         // Last: after a crash before, the role makes the next run repeat these steps.
         to.set_role(None, None)

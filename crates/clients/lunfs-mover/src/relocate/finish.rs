@@ -16,7 +16,7 @@ use lunfs_sys::{FILE_EXPORTS, file_exports};
 
 use super::{MoveRequest, PREDECESSOR_XATTR, boot, link};
 use crate::mirror::{self, has_role};
-use crate::{archived, scrub, traits};
+use crate::{archived, scrub, snapshots, traits};
 
 /// Checks of a second each, while the exports that were passed on release the old disk.
 const CHECKS_MAX: usize = 10;
@@ -161,7 +161,7 @@ impl<'a> Finish<'a> {
         let new = to.history()?;
         self.ensure_replaced_by(&new)?;
         let prefix = mirror::prefix_for(&new);
-        to.delete_snapshots(|version| version.name.starts_with(&prefix))?;
+        snapshots::discard(to, |version| version.name.starts_with(&prefix))?;
         archived::adopt_source(source, to)?;
         let old = source.history()?;
         self.remove_source(&new)?;

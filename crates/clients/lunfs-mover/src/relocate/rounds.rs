@@ -15,7 +15,7 @@ use super::{MoveRequest, OF_MOVE, boot, prepare_commit};
 use crate::mirror::Mirror;
 use crate::plan::TEMPORARY;
 use crate::room::Room;
-use crate::{archived, traits};
+use crate::{archived, snapshots, traits};
 
 /// A round that is this quick is followed by the last one.
 const QUICK: Duration = Duration::from_millis(100);
@@ -137,7 +137,7 @@ impl<'a, 'b> Rounds<'a, 'b> {
         }
         let is_outdated =
             |version: &Version| version.name.starts_with(TEMPORARY) && *version != self.last;
-        self.mirror.target.disk.delete_snapshots(is_outdated)?;
+        snapshots::discard(&self.mirror.target.disk, is_outdated)?;
         self.role = Role { boot: boot(), ..prepare_commit(self.mirror, self.order.to)? };
         self.commits += 1;
         Ok(Outcome::Done)

@@ -11,7 +11,7 @@ use lunfs_format::REPAIRED;
 use lunfs_sys::Mount;
 
 use super::ancestors::ensure_sound_originals;
-use super::store::{Snapshot, Store};
+use super::store::{Snapshot, Store, ancestry};
 use super::{Scrub, Verified, received};
 use crate::plan::TEMPORARY;
 use crate::reader::{Damage, Reader};
@@ -33,35 +33,71 @@ pub(super) fn derive(origin: &Disk, disk: &Disk, version: &Version) -> Result<()
     verified.save()
 }
 
-/// Before some snapshots are deleted, gives the newest other one the checksums of the data that it
-/// shares with them. Otherwise a disk whose snapshots are all replaced between two scrubs would
-/// never be compared. Fails with `Corrupt` if they must stay.
+/// Whether a snapshot may stay for long enough to keep the checksums of others.
+fn may_inherit(snapshot: &Snapshot, is_leaving: impl Fn(&Version) -> bool) -> bool {
+    !is_leaving(&snapshot.version) && !snapshot.version.name.starts_with(TEMPORARY)
+}
+
+/// The first of the `later` snapshots that builds on `leaving`. All that build on this heir then
+/// share with it whatever they share with `leaving`.
+fn successor<'a>(leaving: &Snapshot, later: &[&'a Snapshot]) -> Result<Option<&'a Snapshot>> {
+    for snapshot in later {
+        let Snapshot { disk, version, .. } = snapshot;
+        if ancestry(disk, disk, version)?.ancestors.contains(&leaving.id) {
+            return Ok(Some(snapshot));
+        }
+    }
+    Ok(None)
+}
+
+/// Before some snapshots are deleted, gives the successor of each, or else the newest other one,
+/// the checksums of the data that they share. Otherwise a disk whose snapshots are all replaced
+/// between two scrubs would never be compared. Fails with `Corrupt` if they must stay.
 pub fn pass_on(disk: &Disk, is_leaving: impl Fn(&Version) -> bool) -> Result<()> {
     let Some(store) = Store::open(&disk.mount)? else { return Ok(()) };
-    let (leaving, kept): (Vec<_>, Vec<_>) =
-        Snapshot::all(disk)?.into_iter().partition(|snapshot| is_leaving(&snapshot.version));
-    match kept.iter().rfind(|snapshot| !snapshot.version.name.starts_with(TEMPORARY)) {
-        Some(heir) if has_any_checksums(&store, &leaving)? && !store.has(heir)? => {
-            derive(disk, disk, &heir.version)
+    let all = Snapshot::all(disk)?;
+    let is_kept = |snapshot: &&Snapshot| may_inherit(snapshot, &is_leaving);
+    let Some(newest) = all.iter().rfind(is_kept) else { return Ok(()) };
+    for (index, snapshot) in all.iter().enumerate() {
+        if is_leaving(&snapshot.version) && store.has(snapshot)? {
+            let later = Vec::from_iter(all[index..].iter().filter(is_kept));
+            let heir = successor(snapshot, &later)?.unwrap_or(newest);
+            if !store.has(heir)? {
+                derive(disk, disk, &heir.version)?;
+            }
         }
-        _ => Ok(()),
     }
+    Ok(())
+}
+
+/// Whether some snapshots have findings that another one might inherit. Fails with `Corrupt` if
+/// their checksums are damaged, because that finding cannot pass on.
+pub fn has_findings_to_pass_on(disk: &Disk, is_leaving: impl Fn(&Version) -> bool) -> Result<bool> {
+    let Some(store) = Store::open(&disk.mount)? else { return Ok(false) };
+    let all = Snapshot::all(disk)?;
+    let mut has_findings = false;
+    if all.iter().any(|snapshot| may_inherit(snapshot, &is_leaving)) {
+        for snapshot in all.iter().filter(|snapshot| is_leaving(&snapshot.version)) {
+            has_findings |= store.load_damaged(snapshot)?.is_some();
+        }
+    }
+    Ok(has_findings)
 }
 
 /// Gives a new clone of a disk or its snapshot a snapshot with their checksums, or with those of
-/// their originals, if there are any.
-pub fn inherit(origin: &Disk, clone: &Disk) -> Result<()> {
-    let Some(store) = Store::open(&origin.mount)? else { return Ok(()) };
+/// their originals. Returns `false` if there are none, so that it needs no snapshot.
+pub fn inherit(origin: &Disk, clone: &Disk) -> Result<bool> {
+    let Some(store) = Store::open(&origin.mount)? else { return Ok(false) };
     let keeper = clone.snapshot_as(KEEPER)?;
     let reader = Reader::open(clone, &keeper, Damage::Accepted)?;
     ensure_sound_originals(&reader)?;
     let has_any = has_any_checksums(&store, &Snapshot::all(origin)?)?
         || !store.originals(clone, &keeper)?.is_empty();
     drop(reader);
-    match has_any {
-        true => derive(origin, clone, &keeper),
-        false => clone.delete_snapshots(|version| *version == keeper),
+    if has_any {
+        derive(origin, clone, &keeper)?;
     }
+    Ok(has_any)
 }
 
 /// Gives the copies of these snapshots the checksums and findings of their originals. The caller's

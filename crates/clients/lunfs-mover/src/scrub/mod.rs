@@ -44,8 +44,8 @@ use self::verify::{POSITION, Pass, Position, examine, reading};
 use crate::job::{Disks, Job, Options, Pace};
 use crate::reader::Reader;
 
-pub(crate) use self::carry::{carry, inherit, publish_damage};
-pub use self::carry::{forget, has_losses, pass_on};
+pub(crate) use self::carry::{carry, has_findings_to_pass_on, inherit, pass_on, publish_damage};
+pub use self::carry::{forget, has_losses};
 pub(crate) use self::received::{adopt, stage};
 pub use self::store::{Snapshot, is_damage};
 pub use self::sums::{EXTENT, ranges_of, sum_of};

@@ -106,6 +106,11 @@ impl Domain {
         virsh(&[&[command, "--domain", self.id()], options].concat(), input)
     }
 
+    /// Asks libvirt for its XML.
+    pub(super) fn dump_xml(&self, flags: &[&str]) -> Result<String> {
+        virsh(&[&["dumpxml"], flags, &["--domain", self.id()]].concat(), "")
+    }
+
     /// How virsh is to be told of it. That takes a name such as `1` for the number of another one.
     pub(super) fn id(&self) -> &str {
         if self.uuid.is_empty() { &self.name } else { &self.uuid }
@@ -168,7 +173,7 @@ impl Domain {
 
     /// Asks libvirt for its definition for the next start, in the form that any machine accepts.
     pub fn portable_definition(&self) -> Result<String> {
-        self.run("dumpxml", &["--inactive", "--security-info", "--migratable"], "")
+        self.dump_xml(&["--inactive", "--security-info", "--migratable"])
     }
 
     /// Boots it. A state that libvirt has saved on this machine may be older than its disks, and is

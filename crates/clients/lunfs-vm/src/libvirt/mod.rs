@@ -118,7 +118,7 @@ impl Hypervisor for Libvirt {
 
     fn describe(&self, name: &str) -> Result<Vm> {
         let domain = Domain::named(name);
-        let live = domain.run("dumpxml", &[], "")?;
+        let live = domain.dump_xml(&[])?;
         let live = Xml::parse(&live)?;
         let definition = domain.portable_definition()?;
         let files = files_with_paths(&live);
@@ -137,7 +137,7 @@ impl Hypervisor for Libvirt {
     }
 
     fn uuid_of(&self, name: &str) -> Result<Option<String>> {
-        let xml = Domain::named(name).run("dumpxml", &[], "")?;
+        let xml = Domain::named(name).dump_xml(&[])?;
         Ok(Some(Xml::parse(&xml)?.uuid()).filter(|uuid| !uuid.is_empty()))
     }
 

@@ -77,7 +77,7 @@ pub fn create_tpm(path: &Path) -> Result<()> {
 /// Gives a new domain its UEFI variables, whose template libvirt has only now chosen, and their
 /// export. A domain without that starts too, so a failure is only printed.
 pub(super) fn complete(domain: &Domain) -> Result<()> {
-    let text = domain.run("dumpxml", &["--inactive", "--security-info"], "")?;
+    let text = domain.dump_xml(&["--inactive", "--security-info"])?;
     let xml = Xml::parse(&text)?;
     if let Some(TpmState::Local(path)) = xml.tpm_state() {
         errln!(

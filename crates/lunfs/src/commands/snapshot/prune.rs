@@ -17,6 +17,7 @@ use lunfs_disks::list::{self, Listing};
 use lunfs_format::Timestamp;
 use lunfs_host::control::rfc3339;
 use lunfs_mover::prune::{Choice, Retention};
+use lunfs_mover::snapshots::{Leaving, Mode};
 use lunfs_paths::resolve::{self, Resolved, Target};
 use lunfs_rules::disk_state::Condition;
 use lunfs_sys::text::decode;
@@ -166,28 +167,33 @@ impl Pruning<'_> {
         }
         let snapshots = listed.into_iter().map(|listed| listed.snapshot).collect();
         let Choice { expired, kept } = self.retention.choose(snapshots);
-        if !expired.is_empty() && !self.options.dry_run {
-            delete::pass_checksums_on(disk, |name| expired.iter().any(|old| old.name == name))?;
-        }
         let row = |snapshot, outcome: Outcome| Row {
             path: path.clone(),
             snapshot,
             outcome: outcome.name().into(),
         };
-        for snapshot in expired {
-            let outcome = self.expire(disk, &snapshot)?;
-            self.rows.push(row(snapshot, outcome));
+        let leaving = expired.iter().map(|old| Leaving { name: &old.name, id: Some(&old.id) });
+        let leaving = Vec::from_iter(leaving);
+        let deletes = !self.options.dry_run && !leaving.is_empty();
+        let mut ended = |index: usize, result| {
+            let outcome = self.outcome(disk, &expired[index], result)?;
+            self.rows.push(row(expired[index].clone(), outcome));
+            Ok(())
+        };
+        if deletes {
+            delete::snapshots(disk, &leaving, Mode::Guarded, ended)?;
+        } else {
+            for (index, old) in expired.iter().enumerate() {
+                ended(index, delete::check_snapshot(disk, &old.name))?;
+            }
         }
         self.rows.extend(kept.into_iter().map(|snapshot| row(snapshot, Outcome::Kept)));
         Ok(())
     }
 
-    fn expire(&mut self, disk: &Path, snapshot: &Snapshot) -> Result<Outcome> {
+    /// Prints the result of a deletion, or of its dry run.
+    fn outcome(&mut self, disk: &Path, snapshot: &Snapshot, result: Result<()>) -> Result<Outcome> {
         let name = format!("{}@{}", shown(disk), snapshot.name);
-        let result = match self.options.dry_run {
-            true => delete::check_snapshot(disk, &snapshot.name),
-            false => delete::expired_snapshot(disk, snapshot),
-        };
         let (outcome, text) = match result {
             Err(e) if is_refused_by(&e, Condition::LastSnapshot) => {
                 (Outcome::Kept, "is kept, since the replica needs it")
