@@ -33,6 +33,7 @@ const DEBIAN: &[(&str, &str)] = &[
     ("openssl", "openssl"),
     ("logrotate", "logrotate"),
     ("strace", "strace"),
+    ("faketime", "faketime"),
     ("pkill", "procps"),
 ];
 

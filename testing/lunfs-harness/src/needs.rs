@@ -37,6 +37,7 @@ pub const ALL: &[(&str, &str, fn() -> bool)] = &[
         Path::new(CURRENT).exists()
     }),
     ("tgt", "root and Debian's tgt", || is_root() && Path::new(TGT).exists()),
+    ("faketime", "faketime", || has("faketime")),
     ("strace", "strace", || has("strace")),
     ("logrotate", "logrotate", || has("logrotate")),
     ("packers", "xz, zstd, bzip2 and zip", || ["xz", "zstd", "bzip2", "zip"].into_iter().all(has)),

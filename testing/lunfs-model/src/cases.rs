@@ -12,6 +12,7 @@ use crate::hosts::{self, Granularity, Hosts};
 use crate::identification::{self, Identification};
 use crate::intents::{self, Exemptions, Positions, Sector, Succession};
 use crate::lending::{self, Lending};
+use crate::pairing::{self, Pairs};
 use crate::redo::{self, Redo};
 use crate::rehoming::{self, Rehoming};
 use crate::rejoin::{self, Rejoin};
@@ -58,6 +59,8 @@ pub enum Protocol {
     Rejoin(Rejoin),
     /// The move of a disk.
     Relocation(Relocation),
+    /// A disk and its replicas.
+    Pairs(Pairs),
     /// The hand-over between VMs without image locks.
     Tokens(HandOver),
     /// The exports of an anchored disk.
@@ -104,6 +107,7 @@ impl Case {
             Protocol::Rehoming(model) => safety_and_goals(model),
             Protocol::FileMove(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
+            Protocol::Pairs(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::FlushLog(model) => safety_and_goals(model),
             Protocol::Lending(model) => safety_and_goals(model),
@@ -187,6 +191,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(rehoming::cases());
     cases.extend(file_move::cases());
     cases.extend(relocation::cases());
+    cases.extend(pairing::cases());
     cases.extend(tokens::cases());
     cases.extend(anchors::cases());
     cases.extend(redo::cases());

@@ -13,6 +13,7 @@
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
 //! | `file_move` | the move of a plain file within a pool |
+//! | `pairing` | promotions, demotions and streams among three sites |
 //! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `flush_log` | records that spare a flush its commit |
@@ -37,6 +38,7 @@ pub mod identification;
 pub mod image;
 pub mod intents;
 pub mod lending;
+pub mod pairing;
 pub mod redo;
 pub mod rehoming;
 pub mod rejoin;

@@ -22,9 +22,9 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_reply, require};
 use lunfs_expected::{Expectations, Limit, Outcome};
 use lunfs_mover::job::{self, Disks, Job};
-use lunfs_mover::plan::{BACKED_UP, digest, id_of};
+use lunfs_mover::plan::{BACKED_UP, REPLICATED, digest, id_of};
+use lunfs_mover::promotion::{common_snapshot, latest};
 use lunfs_mover::reader::{self, Damage, Hold, Reader};
-use lunfs_mover::receive::latest;
 use lunfs_mover::scrub::Verified;
 use lunfs_mover::snapshots;
 use lunfs_mover::traits::{self, Scope};
@@ -323,10 +323,14 @@ impl Making<'_> {
     /// Holds the snapshot that stands for each disk: a new one, or the last of a replica.
     fn freeze(&mut self, source: &Source) -> Result<(Vec<(String, Hold)>, Instant)> {
         let (mut held, mut live) = (Vec::new(), Vec::new());
+        // Without one, these are not only the replicas of one VM, and each stands for itself.
+        let point = common_snapshot(&source.disks, None).ok();
+        let point = point.filter(|name| name.starts_with(REPLICATED));
         for disk in &source.disks {
             disk.check(Operation::BackUp)?;
+            let own = || latest(disk).map(|version| version.name);
             let (name, scratch) = match disk.history()?.role {
-                Some(_) => (latest(disk)?.name, None),
+                Some(_) => (point.clone().map_or_else(own, Ok)?, None),
                 None => (self.snapshot.into(), Some(Scratch::Snapshot)),
             };
             live.extend(scratch.is_some().then_some(disk));

@@ -115,6 +115,7 @@ fn run(settings: &Settings, command: &Command) -> Result<()> {
         Command::Watch => watch::run(settings),
         Command::Archive(options) => archive::run(settings, options),
         Command::Replicate(options) => replicate::run(options, settings.options.json),
+        Command::Vm(command) => replicate::run_vm(command, settings.options.json),
         Command::Supply(options) => supply::run(options),
     }
 }

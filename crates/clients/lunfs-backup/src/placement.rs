@@ -192,15 +192,29 @@ pub fn install_tpm(definition: &Definition, copy: &str) -> Result<()> {
     let xml = definition.text(DEFINITION)?.map(Xml::parse).transpose()?;
     let state = xml.and_then(|xml| xml.tpm_state()).zip(definition.files.get(TPM));
     let Some((TpmState::Local(path), bytes)) = state else { return Ok(()) };
-    let (file, has_libvirt) = (Path::new(&path), Path::new(TPM_STATES).with_file_name("").exists());
+    let file = Path::new(&path);
+    let has_libvirt = Path::new(TPM_STATES).with_file_name("").exists();
     if has_libvirt && !file.try_exists()? {
-        fs::DirBuilder::new().recursive(true).mode(0o711).create(file.with_file_name(""))?;
-        return replace(&path, bytes);
+        return write_local_tpm(&path, bytes);
     }
     if !has_libvirt || fs::read(file)? != *bytes {
         errln!("the TPM has its state of the backup only after `install -Dm 600 {copy} {path}`");
     }
     Ok(())
+}
+
+/// Gives libvirt the state of the TPM of a stopped domain with this text, in place of an older one.
+pub fn replace_tpm(text: &str, definition: &Definition) -> Result<()> {
+    let Some(bytes) = definition.files.get(TPM) else { return Ok(()) };
+    let Some(TpmState::Local(path)) = Xml::parse(text)?.tpm_state() else { return Ok(()) };
+    write_local_tpm(&path, bytes)
+}
+
+fn write_local_tpm(path: &str, bytes: &[u8]) -> Result<()> {
+    let dir = Path::new(path).with_file_name("");
+    fs::DirBuilder::new().recursive(true).mode(0o711).create(&dir)?;
+    replace(path, bytes)?;
+    give_to_swtpm(&dir).and_then(|()| give_to_swtpm(path.as_ref()))
 }
 
 /// Writes a file, or completes what an earlier run has left of it.

@@ -23,7 +23,7 @@ use lunfs_mover::plan::{Delta, TEMPORARY, digest, plan};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
-use lunfs_mover::{instant, snapshots};
+use lunfs_mover::{instant, pairs, snapshots};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
@@ -300,6 +300,9 @@ impl Restore<'_> {
             snapshots::discard(new, |_| true)?;
             let lineage = stored.lineage_for(&new.shown()).filter(|_| self.is_exact(stored));
             new.set_xattr(LINEAGE_XATTR, lineage.map(str::as_bytes))?;
+            if lineage.is_some() {
+                pairs::mark_restored(new)?;
+            }
         }
         targets.iter().try_for_each(|target| target.new.set_role(None, None))?;
         targets
@@ -359,6 +362,9 @@ impl Restore<'_> {
                 ),
             };
             instant::create(new, &source, properties, || pins.remove(&source))?;
+            if lineage.is_some() {
+                pairs::mark_restored(new)?;
+            }
             if let Some(all) = stored.traits.as_ref().filter(|_| is_kept) {
                 traits::apply(all, new, Scope::Other)?;
                 new.call(lunfs_api::request::Sync)?;

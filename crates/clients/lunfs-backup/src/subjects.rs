@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use lunfs_api::request;
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::Selection;
@@ -19,11 +20,11 @@ use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::{self, Libvirt};
 use lunfs_vm::proxmox::config::Config;
 use lunfs_vm::proxmox::{self, Proxmox};
-use lunfs_vm::{Hypervisor as _, Role, manager_of};
+use lunfs_vm::{File, Hypervisor as _, Role, manager_of};
 
 use crate::paths::volume_at;
 use crate::source::Source;
-use crate::vm_files::belongs_on_volume;
+use crate::vm_files::{belongs_on_volume, is_left_out};
 
 /// Stands for the domains while libvirt does not list them.
 const RUNNING_DOMAINS: &str = "(running domains)";
@@ -64,21 +65,56 @@ pub fn owner_of(name: &str) -> Option<String> {
     manager_of(name).uuid_of(name).ok()?
 }
 
-/// Whether a VM of Proxmox VE has a finished disk on a volume. After an error, its own backup
-/// fails.
-fn has_disk_on_volume(name: &str) -> bool {
-    let Some(Ok(config)) = proxmox::vmid_in(name).map(proxmox::read_config) else { return true };
+/// The drives of a VM that may be disks of a volume. `None`: the VM is unfinished.
+fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
+    let Some(vmid) = proxmox::vmid_in(name) else {
+        let mut files = Libvirt.describe(name)?.files;
+        files.retain(|file| file.role == Role::Disk && !is_left_out(file).unwrap_or(false));
+        return Ok(Some(files));
+    };
+    let config = proxmox::read_config(vmid)?;
     if let Some(task) = Config(&config).reserved_for() {
         errln!("{name} is left out, since lunfs is {task}");
+        return Ok(None);
+    }
+    let mut files = proxmox::files(&config)?;
+    files.retain(|file| file.role != Role::Medium && !file.is_excluded);
+    Ok(Some(files))
+}
+
+/// Why a VM with these drives is not this machine's to work on, if so.
+fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<&'static str>> {
+    let mut is_standby = true;
+    let mut is_written = false;
+    for drive in drives {
+        let (disk, _) = series::find(&drive.find()?)?;
+        is_standby &= disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica);
+        // A shared disk may have other writers than its VM.
+        let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+        is_written |= found.writer.flatten().is_some() && found.multi_writer != Some(true);
+    }
+    // Several machines of libvirt may have a definition of one domain.
+    let is_domain = proxmox::vmid_in(name).is_none();
+    Ok(if is_standby && *kind == Routine::Replication {
+        Some("its disks are replicas")
+    } else if is_written && is_domain && Libvirt.is_off(name)? {
+        Some("it runs on another machine")
+    } else {
+        None
+    })
+}
+
+/// Whether a run over all VMs works on this one. After an error it does, and fails for that VM.
+fn is_due(name: &str, kind: &Routine, may_be_stopped: bool) -> bool {
+    let Ok(drives) = drives_of(name) else { return true };
+    let Some(mut drives) = drives else { return false };
+    drives.retain(belongs_on_volume);
+    if drives.is_empty() {
+        errln!("{name} has no disk on a lunfs volume, and is left out");
         return false;
     }
-    let Ok(files) = proxmox::files(&config) else { return true };
-    let mut drives = files.iter().filter(|file| file.role != Role::Medium && !file.is_excluded);
-    let has_disk = drives.any(belongs_on_volume);
-    if !has_disk {
-        errln!("{name} has no disk on a lunfs volume, and is left out");
-    }
-    has_disk
+    let why = may_be_stopped.then(|| why_left_out(name, &drives, kind).ok()?).flatten();
+    why.inspect(|why| errln!("{name} is left out, since {why}")).is_none()
 }
 
 impl Subject {
@@ -132,22 +168,26 @@ impl Subjects {
     fn add_vms(&mut self, selection: &Selection) {
         let mut names = BTreeSet::from_iter(selection.domain.iter().cloned());
         names.extend(selection.vmid.iter().copied().map(proxmox::name_of));
-        let is_left_out = |name: &String| {
+        let is_excepted = |name: &String| {
             let id = proxmox::vmid_in(name).map(|vmid| vmid.to_string());
             selection.except.iter().any(|other| other == name || Some(other) == id.as_ref())
         };
-        let is_wanted = |name: &String| !is_left_out(name) && has_disk_on_volume(name);
+        let kind = self.kind.clone();
+        let is_wanted =
+            |name: &String| !is_excepted(name) && is_due(name, &kind, selection.all_vms);
+        let is_listing = selection.running_domains || selection.all_vms;
         let is_node = proxmox::is_node();
-        if selection.running_domains && (!is_node || libvirt::has_run()) {
-            let listed = Libvirt.list(true).map(|running| names.extend(running));
+        if is_listing && (!is_node || libvirt::has_run()) {
+            let listed = Libvirt.list(!selection.all_vms);
+            let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
             self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
         }
-        if selection.all_vms || selection.running_domains && is_node {
+        if is_listing && is_node {
             let listed = Proxmox.list(!selection.all_vms);
             let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
             self.add_list(PROXMOX_VMS.into(), listed.err().map(|why| format!("{why:#}")));
         }
-        names.retain(|name| !is_left_out(name));
+        names.retain(|name| !is_excepted(name));
         let subject = |name: String| Subject { contents: Contents::Vm(owner_of(&name)), name };
         self.all.extend(names.into_iter().map(subject));
     }

@@ -35,7 +35,8 @@ pub fn belongs_on_volume(drive: &File) -> bool {
     }
 }
 
-fn is_left_out(drive: &File) -> Result<bool> {
+/// Whether the definition of its VM leaves a drive out of backups.
+pub fn is_left_out(drive: &File) -> Result<bool> {
     match drive.attachment {
         // libvirt itself excludes every disk on vhost-user.
         Attachment::VhostUser(_) if drive.is_excluded => Ok(drive.on_volume()?.is_none()),

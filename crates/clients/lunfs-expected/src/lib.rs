@@ -14,10 +14,10 @@ use anyhow::{Context, Result};
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{Change, Expectation, Routine, Subject, Watchlist};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::is_too_old;
+use lunfs_client::failure::{is_too_old, require};
 use lunfs_client::watchlist::Store;
 use lunfs_client::{control, wait};
-use lunfs_mover::receive;
+use lunfs_mover::{points, promotion};
 use lunfs_paths::series::Known;
 use lunfs_pool::record::Record;
 use lunfs_sys::text::{decode, encode};
@@ -298,14 +298,27 @@ pub fn receiving<T>(
             return all.forget(&subject).map(drop);
         }
         all.expect(&subject, Limit::Default(REPLICA_AGE_MAX), &mount)?;
-        let as_of = receive::latest(replica).map(|version| version.created_ms());
-        all.end(&subject, &as_of.map_err(|why| format!("{why:#}")))
+        all.end(&subject, &as_of(replica).map_err(|why| format!("{why:#}")))
     };
     warn(match &result {
         Ok(_) => note_success(),
         Err(why) => all.end(&subject, &Err(format!("{why:#}"))),
     });
     result
+}
+
+/// The time of the data that a promotion would give a replica, or 0 while it has none. Fails if
+/// its VM could not start from that.
+fn as_of(replica: &Disk) -> Result<u64> {
+    let Some(version) = promotion::standing(replica)? else { return Ok(0) };
+    let lacks = points::of(replica, &version.name)?.map(|point| point.lacks).unwrap_or_default();
+    require!(
+        lacks.is_empty(),
+        NotFound,
+        "its VM cannot start at this site without {}. Provide that here, or remove it from the VM",
+        lacks.join(", ")
+    );
+    Ok(version.created_ms())
 }
 
 /// Expects no more streams for a replica that was promoted or deleted.

@@ -10,13 +10,15 @@
 //! | `pipeline`, `throttle`, `plan` | parallel work in order; its rate; which versions travel |
 //! | `stream` | the format of `send` |
 //! | `prune`, `lost`, `new_file` | which snapshots expire; giving up a source; a stream's file |
+//! | `pairs`, `points` | which disk a replica follows; the recovery points of a VM |
 //! | `overlay`, `room` | images that need other files; the free space of a target |
 //! | `job`, `reader`, `traits` | progress and pace; a readable version; owner, time and the like |
 //! | `scrub` | the checksums of snapshots, and the reader that verifies them |
-//! | `snapshots` | deleting snapshots |
+//! | `snapshots`, `eviction` | deleting snapshots; taking a replica from its receiver |
 //! | `target`, `import`, `supply` | a disk that is being written; raw images; serving a source |
 //! | `instant`, `nbd` | giving a disk a source; images that qemu-nbd reads |
 //! | `offload`, `archived` | copies by the array; moving a disk that stays in the archive |
+//! | `promotion` | turning a replica into a disk, and back |
 //! | `mirror`, `send`, `receive` | versions from disk to disk, to a stream, and from one |
 //! | `copy` | a copy |
 //! | `relocate` | a move |
@@ -25,6 +27,7 @@
 
 mod archived;
 pub mod copy;
+pub mod eviction;
 pub mod import;
 pub mod instant;
 pub mod job;
@@ -34,8 +37,11 @@ pub mod nbd;
 pub mod new_file;
 mod offload;
 pub mod overlay;
+pub mod pairs;
 pub mod pipeline;
 pub mod plan;
+pub mod points;
+pub mod promotion;
 pub mod prune;
 pub mod reader;
 pub mod receive;

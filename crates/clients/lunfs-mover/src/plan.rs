@@ -32,11 +32,16 @@ pub fn id_of(lineage: &str, Version { name, created: (seconds, nanos), size }: &
     digest(&format!("{lineage}/{seconds}.{nanos}/{size}/{name}"))
 }
 
-/// 128 bits in hexadecimal.
-pub fn digest(text: &str) -> String {
+/// SipHash-2-4 without a key.
+pub fn hash(text: &str) -> u128 {
     let mut hasher = SipHasher24::new();
     hasher.write(text.as_bytes());
-    format!("{:032x}", hasher.finish128().as_u128())
+    hasher.finish128().as_u128()
+}
+
+/// That hash in hexadecimal.
+pub fn digest(text: &str) -> String {
+    format!("{:032x}", hash(text))
 }
 
 /// What a target has.

@@ -36,7 +36,7 @@ use crate::mirror::{self, Mirror, has_role, role_for};
 use crate::plan::{TEMPORARY, id_of};
 use crate::target::{self, Target};
 use crate::traits::{self, Scope};
-use crate::{archived, reader, scrub, snapshots};
+use crate::{archived, pairs, points, reader, scrub, snapshots};
 
 pub use self::link::old_name;
 pub use self::space::{estimate, interrupt, is_source_low};
@@ -172,7 +172,7 @@ fn retreat(error: anyhow::Error, order: &MoveRequest<'_>) -> anyhow::Error {
     if to.partial().exists().is_ok_and(|exists| !exists) {
         return error.context("nothing was done");
     }
-    match abort(source, to).and_then(|()| merge(source)) {
+    match abort(source, to).and_then(|()| snapshots::merge(source)) {
         Ok(()) => error.context("the move is given up, and its snapshots are freed"),
         Err(why) => explain(why.context(error), order),
     }
@@ -189,15 +189,7 @@ pub fn free_snapshots(disk: &Disk) -> Result<()> {
     if history.role.is_some() || !history.versions.iter().any(is_of_move) {
         return Ok(());
     }
-    snapshots::discard(disk, is_of_move).and_then(|()| merge(disk))
-}
-
-/// Returns the space of deleted snapshots now, unless that is left to the host of the guest.
-fn merge(disk: &Disk) -> Result<()> {
-    match traits::run_job(disk, request::StartMerge { path: disk.path() }) {
-        Err(error) if is_refused_by(&error, Condition::WrittenElsewhere) => Ok(()),
-        merged => merged,
-    }
+    snapshots::discard(disk, is_of_move).and_then(|()| snapshots::merge(disk))
 }
 
 /// The source of the move that has brought a disk, if that is unfinished.
@@ -285,6 +277,8 @@ fn prepare_commit(mirror: &Mirror<'_>, to: &Disk) -> Result<Role> {
     let (source, partial) = (mirror.source, &mirror.target.disk);
     traits::apply(&traits::of(source, Scope::Same)?, partial, Scope::Same)?;
     partial.set_xattr(PREDECESSOR_XATTR, Some(source.shown().as_bytes()))?;
+    pairs::carry(source, partial)?;
+    points::carry(source, partial)?;
     partial.set_boot_trace(&source.boot_trace()?)?;
     partial.set_identity(Some(source.serial()?), source.is_raw()?)?;
     link::ensure_free(to, source)?;

@@ -16,9 +16,9 @@ use crate::pipeline::{self, PIECE, Piece};
 use crate::plan::{Delta, State, TEMPORARY, id_of, is_of_routine, plan};
 use crate::reader::{self, Damage, Hold, Reader, Readers};
 use crate::scrub::{Verified, patches};
-use crate::snapshots;
 use crate::stream::{Begin, Change, Writer};
 use crate::traits::{self, Scope};
+use crate::{pairs, snapshots};
 
 /// Follows [`TEMPORARY`] in the name of a snapshot that stands for the current state.
 const CURRENT: &str = "send-";
@@ -110,7 +110,7 @@ fn write(
     // Much of an eager disk is zeroes, which take no space in a replica.
     let mut space =
         if traits.is_thick { 0 } else { sender.readers.space(source, &deltas, BLOCK as u64)? };
-    let disk = Begin { lineage, serial, is_raw, ..Begin::default() };
+    let disk = Begin { lineage, serial, is_raw, claim: pairs::claim(source)?, ..Begin::default() };
     if !order.state.damaged.is_empty() && !accepts_damage {
         let mut common = source.history()?.versions;
         common.retain(|version| order.state.versions.contains(&id_of(&disk.lineage, version)));

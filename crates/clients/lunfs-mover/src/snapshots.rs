@@ -4,14 +4,16 @@
 //! deletion. The daemon removes those of each deleted snapshot.
 
 use anyhow::{Context, Result};
-use lunfs_api::transfer::Version;
+use lunfs_api::transfer::{RoleKind, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{Disk, ensure_guarded};
-use lunfs_client::failure::{failure_of, is_reply, is_too_old};
+use lunfs_client::failure::{failure_of, is_refused_by, is_reply, is_too_old, refused_by};
+use lunfs_rules::disk_state::{Condition, Fact};
 use lunfs_sys::HostError;
 
-use crate::plan::TEMPORARY;
+use crate::plan::{REPLICATED, TEMPORARY};
 use crate::scrub::{self, is_damage};
+use crate::{points, traits};
 
 /// Which refusals a deletion heeds. None removes a snapshot that is being read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +46,31 @@ pub fn delete(
     // First: after a crash in between, two snapshots have the checksums rather than none.
     pass_checksums_on(disk, leaving, mode)?;
     let mut all = leaving.iter().enumerate();
-    all.try_for_each(|(index, snapshot)| ended(index, ask_daemon(disk, *snapshot, mode)))
+    all.try_for_each(|(index, snapshot)| ended(index, delete_one(disk, *snapshot, mode)))
+}
+
+fn delete_one(disk: &Disk, snapshot: Leaving<'_>, mode: Mode) -> Result<()> {
+    if mode == Mode::Guarded && snapshot.name.starts_with(REPLICATED) {
+        let is_head = points::head(disk)?.is_some_and(|head| head == snapshot.name);
+        // The daemon guards only the last snapshot, which the other disks of the VM may lack.
+        if is_head && disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica) {
+            let fact = Fact { condition: Condition::LastSnapshot, user: None };
+            return Err(refused_by(&fact, &disk.shown()));
+        }
+    }
+    ask_daemon(disk, snapshot, mode)?;
+    // After the deletion, which may be refused. A record that a crash or a failure leaves is never
+    // read, and ends with the disk.
+    drop(points::forget(disk, snapshot.name));
+    Ok(())
+}
+
+/// Returns the space of deleted snapshots now, unless that is left to the host of the guest.
+pub fn merge(disk: &Disk) -> Result<()> {
+    match traits::run_job(disk, request::StartMerge { path: disk.path() }) {
+        Err(error) if is_refused_by(&error, Condition::WrittenElsewhere) => Ok(()),
+        merged => merged,
+    }
 }
 
 /// Deletes those of a command's own snapshots for which `is_unwanted` holds.

@@ -19,6 +19,7 @@ use crc32c::crc32c;
 use lunfs_api::transfer::{Traits, Version};
 use lunfs_client::failure::{refuse, require};
 use lunfs_format::SIZE_MAX;
+use lunfs_rules::pairing::Pairing;
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{PIECE, Piece};
@@ -52,6 +53,9 @@ pub struct Begin {
     /// The traits of its disk; 0.4.0 sends none.
     #[serde(default)]
     pub traits: Option<Traits>,
+    /// The pairing of its disk; 0.6.0 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<Pairing>,
     /// With the first version: the most space that all of them take, or 0 if that is unknown.
     #[serde(default)]
     pub space: u64,

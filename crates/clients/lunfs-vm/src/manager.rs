@@ -104,6 +104,28 @@ pub trait Hypervisor: Sync {
     /// Adds a VM whose files are complete, under its reserved name. It replaces no other.
     fn define(&self, new: &NewVm) -> Result<()>;
 
+    /// Fails unless a name is free, or is that of a stopped VM of this machine with this UUID.
+    fn ensure_installable(&self, name: &str, uuid: Option<&str>) -> Result<()>;
+
+    /// Adds a VM as it is defined, or replaces the one that [`Hypervisor::ensure_installable`] has
+    /// accepted. Memory that was saved of that is discarded, since it is older than the disks.
+    fn install(&self, name: &str, definition: &str) -> Result<()>;
+
+    /// Whether a VM is shut off. It is an error if it was saved, and so has writes in its memory.
+    fn is_off(&self, name: &str) -> Result<bool>;
+
+    /// Boots a VM.
+    fn start(&self, name: &str) -> Result<()>;
+
+    /// Asks its guest to shut down. That may go on after this has returned.
+    fn shut_down(&self, name: &str) -> Result<()>;
+
+    /// The command that starts a VM, for people.
+    fn start_command(&self, name: &str) -> String;
+
+    /// The commands of a shell that turn a VM off and remove it, for people.
+    fn removal_command(&self, name: &str) -> String;
+
     /// Says how a drive that cannot be backed up gets into backups, or stays out of them.
     fn backup_advice(&self, vm: &Vm, drive: &File) -> String;
 }

@@ -124,6 +124,8 @@ enum Command {
     Diff(diff::Options),
     /// Keep replicas of disks and VMs up to date at another site, over ssh
     Replicate(backup::Replication),
+    /// Fail VMs over to their replicas, test that, and switch them between two sites
+    Vm(backup::Vm),
     /// Write snapshots to a stream, whole or as changes, for a replica at another site
     Send(send::Options),
     /// Apply the output of `lunfs send` to a replica
@@ -266,7 +268,9 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
         Command::Import(options) => import::run(&options),
-        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) => backup::run(),
+        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) | Command::Vm(_) => {
+            backup::run()
+        }
         Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),

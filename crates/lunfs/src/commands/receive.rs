@@ -75,8 +75,12 @@ pub fn run(
     }
     let mut options = transfer::options(*rate, "`lunfs send --for` resumes the stream")?;
     options.is_forced = *force;
-    let order =
-        receive::ReceiveRequest { to: &disk, promotes: *promote, has_new_source: *new_source };
+    let order = receive::ReceiveRequest {
+        to: &disk,
+        promotes: *promote,
+        has_new_source: *new_source,
+        awaits_point: false,
+    };
     // A user's pipe may pause for any time, as for the next tape.
     let input = receive::Input::stdin(None)?;
     let receive = || receive::receive(&order, input, &options);

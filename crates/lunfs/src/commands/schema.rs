@@ -35,6 +35,7 @@ macro_rules! by_name {
 const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     backup::Archived,
     backup::Created,
+    backup::FailedOver,
     backup::Initialised,
     backup::Listing,
     backup::Mended,
@@ -299,7 +300,8 @@ mod tests {
     fn commands() -> BTreeMap<String, bool> {
         fn walk(command: &clap::Command, name: &str, found: &mut BTreeMap<String, bool>) {
             // Only `lunfs-backup` needs these, as the other names of three commands.
-            if ["backup archive", "backup replicate", "backup supply"].contains(&name) {
+            if ["backup archive", "backup replicate", "backup supply", "backup vm"].contains(&name)
+            {
                 return;
             }
             // A released schema has a section for it.

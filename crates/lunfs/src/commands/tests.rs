@@ -121,7 +121,7 @@ fn every_size_and_rate_takes_the_same_spellings() {
 #[test]
 fn plain_numbers_are_neither_times_nor_sizes() {
     let counts = "attempts keep keep_last keep_local logical_block mode \
-                  number priority queues slot slots test_vmid vmid";
+                  number point priority queues slot slots test_vmid vmid";
     for (name, argument) in arguments().iter().filter(|(_, argument)| !is_named(argument, "RATE")) {
         let kinds = [is::<u16>, is::<u32>, is::<u64>, is::<usize>, is::<i32>, is::<i64>, is::<f64>];
         let is_number = kinds.iter().any(|is| is(argument));

@@ -12,7 +12,7 @@ mod instant;
 mod maintenance;
 mod origins;
 mod programs;
-mod proxmox;
+pub mod proxmox;
 mod proxy;
 mod released;
 mod rounds;

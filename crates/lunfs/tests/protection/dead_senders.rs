@@ -84,7 +84,7 @@ fn a_new_stream_evicts_a_receiver_that_has_stalled() {
     site.ok("lunfs disk promote far/d; cmp a/d far/d");
 }
 
-/// The sender took its own silence for that of the other site, and each run began before the zeroes.
+/// The sender took its own silence for that of the other site. Each run began before the zeroes.
 #[test_needs(fuse)]
 fn a_first_copy_makes_progress_in_zeroes() {
     let site = Site::new("zeroes");

@@ -3,9 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 mod dead_senders;
+mod disasters;
 mod expected;
+mod failovers;
 mod nights;
+mod pairs;
+mod points;
 mod replication;
+pub mod sites;
 
 use std::process::{Child, Stdio};
 
@@ -14,11 +19,17 @@ use lunfs_harness::{Mount, wait_until};
 use crate::backup::site::Site;
 
 /// Stands for ssh: a host is reachable while `up-HOST` exists. While `cut` exists, a connection
-/// breaks after 1.5 MiB.
+/// breaks after 1.5 MiB. While `silent` exists, it then stays open instead, and creates `waits`.
 const SSH: &str = r#"#!/bin/sh
 while [ "$1" != -- ]; do shift; done
 [ -e up-$2 ] || { echo "connect to host $2: No route to host" >&2; exit 255; }
-if [ -e cut ]; then stdbuf -o0 head -c 1536K | sh -c "$3"; else exec sh -c "$3"; fi"#;
+export SITE=$2
+[ -e cut ] || [ -e silent ] || exec sh -c "$3"
+{   stdbuf -o0 head -c 1536K
+    if [ -e silent ] && [ "$(head -c 9 | wc -c)" = 9 ]; then
+        touch waits; while [ -e silent ]; do sleep 0.1; done
+    fi
+} | sh -c "$3""#;
 
 /// Gives a site a second one, with the host `far` and its volume at `far`.
 fn with_far_site(site: &Site) -> Mount<'_> {

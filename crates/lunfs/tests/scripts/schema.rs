@@ -82,7 +82,9 @@ impl Comparison<'_> {
     }
 
     fn run_with_code(&mut self, line: &str, code: i32) {
-        let output = self.fixture.command(&words(&format!("{line} --json"))).output().unwrap();
+        let path = format!("{}/bin:{}", self.fixture.0.display(), std::env::var("PATH").unwrap());
+        let mut command = self.fixture.command(&words(&format!("{line} --json")));
+        let output = command.env("PATH", path).output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         let printed = serde_json::from_slice(&output.stdout);
         let printed = printed.unwrap_or_else(|e| panic!("{line}: {e}: {}", stderr_of(&output)));
@@ -366,6 +368,22 @@ fn run_imports(all: &mut Comparison<'_>) {
     crate::lines::ok(all.fixture, "rm -r a/web a/again a/images");
 }
 
+fn run_vm_commands(all: &mut Comparison<'_>) {
+    let fixture = all.fixture;
+    let shell = |line: &str| crate::lines::ok(fixture, line);
+    let far = shell(&format!(
+        "mkdir -p bin near.libvirt a/far; cp '{}' bin; lunfs disk create a/guest --size 1M >&2
+        echo \"<domain><name>v</name><devices><disk><source file='$PWD/a/guest'/></disk>
+        <disk snapshot='no'><source file='$PWD/gone'/></disk></devices></domain>\" \
+            >near.libvirt/v.xml; realpath a/far",
+        crate::protection::sites::VIRSH
+    ));
+    all.run(&[&format!("replicate --domain v --to {far}"), "vm failover --list"]);
+    shell("touch gone");
+    all.run(&[&format!("vm switch v --to {far}")]);
+    shell("rm -r a/far a/guest bin/virsh");
+}
+
 fn run_backup_commands(all: &mut Comparison<'_>) {
     let fixture = all.fixture;
     let shell = |line| crate::lines::ok(fixture, line);
@@ -381,6 +399,7 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
         "lunfs expect remove replication a/b; lunfs disk delete a/far/b; rmdir a/far
          lunfs snapshot prune a/b --prefix lunfs-replica- --keep-last 0",
     );
+    run_vm_commands(all);
     all.run_job("scrub --no-wait a");
     let map = lunfs_harness::json(fixture, &["disk", "map", "a/b"]);
     overwrite_block(fixture, map["map"][0]["offset"].as_u64().unwrap() / 4096);

@@ -45,8 +45,14 @@ pub const SERIAL_XATTR: &[u8] = b"trusted.lunfs-serial";
 pub const LINEAGE_XATTR: &[u8] = b"trusted.lunfs-lineage";
 /// On a replica of `lunfs replicate`: the path of its original at the other site.
 pub const ORIGINAL_XATTR: &[u8] = b"trusted.lunfs-original";
-/// On a replica that is one of several of a VM: the last snapshot that all of them have received.
+/// On such a replica: the snapshot of its last recovery point, which all disks of its VM have.
 pub const TOGETHER_XATTR: &[u8] = b"trusted.lunfs-together";
+/// On a disk and its replicas: their pair, and the epoch that this one leads or follows (R54).
+pub const PAIR_XATTR: &[u8] = b"trusted.lunfs-pair";
+/// Followed by the hash of a snapshot's name: the record of its recovery point.
+pub const POINT_XATTR: &[u8] = b"trusted.lunfs-point.";
+/// Followed by that hash and a number: a part of the definition of the point's VM.
+pub const DEFINITION_XATTR: &[u8] = b"trusted.lunfs-definition.";
 /// On a replica: each change asks its receiver to end.
 pub const EVICT_XATTR: &[u8] = b"trusted.lunfs-evict";
 /// The identity of the VM from which a disk was imported.

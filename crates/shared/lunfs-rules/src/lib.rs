@@ -8,6 +8,7 @@
 //! | `names` | which names all versions accept, and how they are quoted |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
+//! | [`pairing`] | which disk may send to a replica (R54) |
 //! | [`file_move`] | the steps that move a plain file within a pool |
 //! | [`vm_files`] | which plain files belong to VMs |
 //! | [`ha`] | named locks, their guard, and placement (R30) |
@@ -27,6 +28,7 @@ mod kind;
 pub mod limits;
 pub mod loop_client;
 mod names;
+pub mod pairing;
 pub mod rejoin;
 pub mod relocation;
 mod stored;

@@ -381,6 +381,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: ha::vhost::run,
     },
     Scenario {
+        name: "two-sites",
+        about: "a UEFI guest with a TPM is tested at a second site, fails over to it, and returns",
+        plan: Plan::takes(4),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: ha::sites::run,
+    },
+    Scenario {
         name: "recipes",
         about: "the manual's recipes for LUKS, limits and a shared directory work under libvirt",
         plan: Plan::takes(2),

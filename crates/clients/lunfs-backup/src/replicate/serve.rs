@@ -1,23 +1,26 @@
 //! `lunfs replicate --serve`: answers one request at the site of the replicas.
 
-use std::io::{BufRead, Read as _};
-use std::path::{Component, Path, PathBuf};
+use std::io::{BufRead, BufReader, Read as _};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::require;
-use lunfs_format::xattr::{ORIGINAL_XATTR, TOGETHER_XATTR};
+use lunfs_client::failure::{ErrorKind, failure_of, require};
+use lunfs_format::xattr::ORIGINAL_XATTR;
+use lunfs_mover::eviction::Contender;
 use lunfs_mover::plan::REPLICATED;
+use lunfs_mover::points::{self, NewPoint, VmName};
 use lunfs_mover::receive::{self, Input, ReceiveRequest};
-use lunfs_paths::resolve::{self, Target};
-use lunfs_paths::series;
+use lunfs_mover::{job, pairs, promotion, snapshots};
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln};
 
-use super::site::{Action, Replica, ReplicatedVm, Reply, Request, SILENCE_MAX};
-use crate::placement::{self, Beside};
+use super::definition::ReplicatedVm;
+use super::failover::Takeover;
+use super::site::{Action, Replica, Reply, Request, SILENCE_MAX};
+use super::{lookup, power};
 
 /// A request has a definition, UEFI variables and the state of a TPM at most.
 const REQUEST_MAX: u64 = 64 << 20;
@@ -27,36 +30,41 @@ pub fn run() -> Result<()> {
     let mut input = Input::stdin(Some(SILENCE_MAX))?;
     let mut line = String::new();
     input.by_ref().take(REQUEST_MAX).read_line(&mut line)?;
-    let Request { dir, replicas: wanted, action } = serde_json::from_str(&line)
+    let request: Request = serde_json::from_str(&line)
         .context("the request is invalid, or of a later version: upgrade this machine")?;
-    let path = PathBuf::from(decode(&dir));
-    let is_directory = matches!(resolve::target(&path)?, Target::Directory(_));
-    require!(is_directory, Invalid, "{dir} is no directory of a mounted volume");
-    let replicas =
-        wanted.iter().map(|wanted| replica(&path, wanted)).collect::<Result<Vec<_>>>()?;
-    let mut reply = Reply::default();
-    match action {
-        Action::State => reply.states = replicas.iter().map(state).collect::<Result<_>>()?,
+    let found = lookup::replicas(&request)?;
+    let mut reply = Reply {
+        names: found.iter().map(|found| found.name.clone()).collect(),
+        paths: found.iter().map(|found| found.disk.shown()).collect(),
+        ..Reply::default()
+    };
+    let replicas = Vec::from_iter(found.into_iter().map(|found| found.disk));
+    match &request.action {
+        Action::State => reply.states = states(&request, &replicas)?,
         Action::Receive { age_max_ms, has_new_source } => {
             let to = replicas.first().context("the request names no replica")?;
-            let order = ReceiveRequest { to, promotes: false, has_new_source };
-            let work = || receive::receive(&order, input, &Rate::default().options());
-            let summary =
-                lunfs_expected::receiving(to, age_max_ms.map(Duration::from_millis), work)?;
-            summary.warning.inspect(|warning| errln!("{warning}"));
+            let has_new_source = *has_new_source;
+            let order = ReceiveRequest { to, promotes: false, has_new_source, awaits_point: true };
+            apply(&order, input, age_max_ms.map(Duration::from_millis))?;
         }
         Action::Conclude { snapshot, kept, vm } => {
-            conclude(&replicas, &snapshot, vm)?;
-            for (replica, Replica { disk, .. }) in replicas.iter().zip(&wanted) {
-                replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
-                replica.set_xattr(
-                    TOGETHER_XATTR,
-                    (replicas.len() > 1).then_some(snapshot.as_bytes()),
-                )?;
-            }
-            // Last: after a crash before this, a promotion still finds the earlier snapshot.
+            let work = || {
+                let number = conclude(&request, &replicas, snapshot, vm.as_ref())?;
+                // Last: after a crash before this, a promotion still finds the earlier point.
+                prune(&replicas, *kept).map(|()| number)
+            };
+            reply.point = Some(Contender::Stream.holding(&replicas, work)?);
             for replica in &replicas {
-                prune(replica, &snapshot, kept)?;
+                lunfs_expected::receiving(replica, None, || Ok(()))?;
+            }
+        }
+        Action::Promote { snapshot, is_dry_run, starts } => {
+            ensure_followed(&request, &replicas)?;
+            let takeover = Takeover::of(replicas, snapshot)?;
+            takeover.ensure_startable()?;
+            if !is_dry_run {
+                let name = takeover.run(false)?.name;
+                starts.then(|| power::start(&name)).transpose().context("it has not started")?;
             }
         }
     }
@@ -64,78 +72,148 @@ pub fn run() -> Result<()> {
     Ok(())
 }
 
-/// The demoted disk to which a failback goes. It may be outside the directory of the request, as on
-/// another volume.
-fn demoted_original(wanted: &Replica) -> Result<Option<Disk>> {
-    let Some(path) = &wanted.original else { return Ok(None) };
-    let real = match series::real(decode(path).as_ref()) {
-        Err(why) if lunfs_pool::is_missing(&why) => return Ok(None),
-        real => real?,
-    };
-    let Some(disk) = Disk::named_if_mounted(&real)? else { return Ok(None) };
-    let Some(history) = disk.find_history()? else { return Ok(None) };
-    let was_demoted = history.role.is_some()
-        && history.versions.iter().any(|version| receive::is_of_demotion(&version.name));
-    Ok((was_demoted && disk.lineage()?.as_ref() == Some(&wanted.lineage)).then_some(disk))
-}
-
-/// A replica below `dir`, with its directories. It need not exist.
-fn replica(dir: &Path, wanted: &Replica) -> Result<Disk> {
-    let name = &wanted.name;
-    let below = PathBuf::from(decode(name));
-    let is_below = below.components().all(|part| matches!(part, Component::Normal(_)));
-    require!(
-        is_below && !name.is_empty(),
-        Invalid,
-        "{name} is not below the directory of the replicas"
-    );
-    let path = dir.join(below);
-    let has_lineage =
-        |real: PathBuf| anyhow::Ok(Disk::find(&real)?.lineage()?.as_ref() == Some(&wanted.lineage));
-    if let Some(original) = demoted_original(wanted)?
-        && !series::real(&path).and_then(has_lineage).unwrap_or(false)
-    {
-        return Ok(original);
-    }
-    if series::real(path.parent().unwrap_or(dir)).is_ok_and(|parent| parent.is_dir())
-        || path.starts_with("/@")
-    {
-        return Disk::named(&resolve::replica(&path)?);
-    }
-    placement::prepared(&path, 0)
-}
-
-fn state(replica: &Disk) -> Result<String> {
-    if let Some(history) = replica.find_history()? {
+/// Checks the sender, and makes room for its streams.
+fn states(request: &Request, replicas: &[Disk]) -> Result<Vec<String>> {
+    let mut own = Vec::new();
+    for (replica, wanted) in replicas.iter().zip(&request.replicas) {
+        if replica.find_history()?.is_none() {
+            continue;
+        }
+        if request.demotes_outdated {
+            demote_if_outdated(replica, wanted)?;
+        }
         require!(
-            history.role.is_some(),
+            replica.history()?.role.is_some(),
             Invalid,
             "{} is no replica. If it was promoted, it has the newer data: do not demote it, and \
-             stop this replication",
+             stop this replication. If a failover has left it outdated, `lunfs vm switch` returns \
+             its VM",
             replica.shown()
         );
-        receive::ensure_replica(replica)?;
+        promotion::ensure_replica(replica)?;
+        let has_lineage = replica.lineage()?.as_ref() == Some(&wanted.lineage);
+        if let Some(claim) = wanted.claim.filter(|_| has_lineage && !request.has_new_source) {
+            // Only a stream shows what it builds on, and is checked again.
+            pairs::admit(replica, claim, true)?;
+            own.extend(pairs::admit(replica, claim, false).is_ok().then(|| replica.clone()));
+        }
     }
-    Ok(receive::state(replica)?.to_string())
+    if let Some(kept) = request.kept {
+        make_room(own, kept).unwrap_or_else(|why| errln!("old snapshots stay: {why:#}"));
+    }
+    replicas.iter().map(|replica| Ok(receive::state(replica)?.to_string())).collect()
 }
 
-fn conclude(replicas: &[Disk], snapshot: &str, vm: Option<ReplicatedVm>) -> Result<()> {
-    // Only then may their older snapshots go, and is the definition not that of a running VM.
-    receive::common_snapshot(replicas, Some(snapshot))?;
-    if let Some(ReplicatedVm { definition, disks }) = &vm {
-        let disks = &Vec::from_iter(disks.iter().zip(replicas));
-        require!(!disks.is_empty(), Invalid, "the definition has no disks");
-        let (stem, write) = (&format!("{}.replica", definition.name), placement::replace);
-        Beside { definition, stem, disks, version: snapshot, write }.write_all()?;
+/// Demotes a disk that a failover has replaced by the sender's.
+fn demote_if_outdated(disk: &Disk, wanted: &Replica) -> Result<()> {
+    let Some(claim) = wanted.claim else { return Ok(()) };
+    if disk.history()?.role.is_some() || !pairs::next_claim(disk)?.is_outdated_by(claim) {
+        return Ok(());
     }
+    let shown = disk.shown();
+    let version = promotion::demote(disk).with_context(|| {
+        format!("{shown} is outdated since a failover, and cannot be demoted. Stop its VM there")
+    })?;
+    let name = version.name;
+    errln!("{shown} is a replica now; its snapshot {name} keeps the writes that were never sent");
     Ok(())
 }
 
-/// Leaves `kept` snapshots of replication, with `last` among them.
-fn prune(replica: &Disk, last: &str, kept: usize) -> Result<()> {
-    let mut old = replica.history()?.versions;
-    old.retain(|version| version.name.starts_with(REPLICATED) && version.name != last);
+fn apply(
+    order: &ReceiveRequest<'_>,
+    input: BufReader<Input>,
+    age_max: Option<Duration>,
+) -> Result<()> {
+    // The estimate counts zeroes, which take no space. The margin of the volume ends a stream that
+    // does not fit.
+    let options = job::Options { is_forced: true, ..Rate::default().options() };
+    let work = || {
+        receive::receive(order, input, &options).map_err(|why| match failure_of(&why).kind {
+            ErrorKind::NoSpace => why.context("this site is full: lower --keep, or free space"),
+            _ => why,
+        })
+    };
+    let summary = lunfs_expected::receiving(order.to, age_max, work)?;
+    summary.warning.inspect(|warning| errln!("{warning}"));
+    Ok(())
+}
+
+/// Fails unless each replica follows the sender. Another one may have come since its stream.
+fn ensure_followed(request: &Request, replicas: &[Disk]) -> Result<()> {
+    let admit = |(replica, wanted): (&Disk, &Replica)| {
+        wanted.claim.map_or(Ok(()), |claim| pairs::admit(replica, claim, false))
+    };
+    replicas.iter().zip(&request.replicas).try_for_each(admit)
+}
+
+/// Makes a snapshot that all these locked replicas have their last recovery point. Returns its
+/// number.
+fn conclude(
+    request: &Request,
+    replicas: &[Disk],
+    snapshot: &str,
+    vm: Option<&ReplicatedVm>,
+) -> Result<u64> {
+    require!(snapshot.starts_with(REPLICATED), Invalid, "{snapshot} is no snapshot of replication");
+    ensure_followed(request, replicas)?;
+    promotion::common_snapshot(replicas, Some(snapshot))?;
+    let mut new = NewPoint { snapshot, ..NewPoint::default() };
+    if let Some(vm) = vm {
+        let name = vm.name()?;
+        new.after = last_number_elsewhere(request, replicas, &name)?;
+        new.lacks = vm.lacks(&vm.write_beside(replicas, "replica", snapshot)?)?;
+        new.lacks.iter().for_each(|file| errln!("{} cannot start here without {file}", name.name));
+        new.definition = vm.encode()?;
+        new.vm = Some(name);
+    }
+    let number = points::add(replicas, new)?;
+    for (replica, Replica { disk, .. }) in replicas.iter().zip(&request.replicas) {
+        replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
+    }
+    points::set_heads(replicas, snapshot).map(|()| number)
+}
+
+/// The number of the last point that a VM has on other replicas, if all its disks are new.
+fn last_number_elsewhere(request: &Request, replicas: &[Disk], vm: &VmName) -> Result<u64> {
+    for replica in replicas {
+        if points::in_order(replica)?.iter().any(|(_, point)| point.is_some()) {
+            return Ok(0);
+        }
+    }
+    let all = lookup::disks_below(Some(&PathBuf::from(decode(&request.dir))))?;
+    let heads = lookup::examine(all, points::at_head).into_iter().map(|(_, point)| point);
+    let own = heads.filter(|point| point.vm.as_ref() == Some(vm));
+    Ok(own.map(|point| point.number).max().unwrap_or(0))
+}
+
+/// The snapshots of replication beyond the last `kept`. The head counts as one of those. The one
+/// that has arrived last stays too, since the next stream builds on it.
+fn expired(replica: &Disk, kept: usize) -> Result<Vec<String>> {
+    let head = points::head(replica)?.unwrap_or_default();
+    let last = promotion::last_received(replica)?.name;
+    let names = points::in_order(replica)?.into_iter().map(|(version, _)| version.name);
+    let is_old = |name: &String| name.starts_with(REPLICATED) && ![&head, &last].contains(&name);
+    let mut old = Vec::from_iter(names.filter(is_old));
     old.truncate(old.len().saturating_sub(kept.saturating_sub(1)));
-    super::delete_old(replica, old.iter().map(|version| &*version.name));
+    Ok(old)
+}
+
+/// Deletes the expired snapshots of locked replicas.
+fn prune(replicas: &[Disk], kept: usize) -> Result<()> {
+    for replica in replicas {
+        super::delete_old(replica, expired(replica, kept)?.iter().map(String::as_str));
+    }
     Ok(())
+}
+
+/// Applies a lower `--keep` before the streams, which may not fit otherwise.
+fn make_room(replicas: Vec<Disk>, kept: usize) -> Result<()> {
+    let mut crowded = Vec::new();
+    for replica in replicas {
+        if points::head(&replica)?.is_some() && !expired(&replica, kept)?.is_empty() {
+            crowded.push(replica);
+        }
+    }
+    Contender::Stream.holding(&crowded, || prune(&crowded, kept))?;
+    crowded.iter().try_for_each(snapshots::merge)
 }

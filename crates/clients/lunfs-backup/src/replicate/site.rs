@@ -12,12 +12,13 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_cli::backup::Destination;
 use lunfs_client::failure::{io_kind_of, refusal};
+use lunfs_rules::pairing::Pairing;
 use lunfs_terminal::out::errln;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
+use super::definition::ReplicatedVm;
 use crate::env_file;
-use crate::manifest::{Definition, Stored};
 
 /// Without these, ssh asks for a password, and waits for hours for a dead peer.
 const SSH_OPTIONS: [&str; 4] =
@@ -39,6 +40,18 @@ pub struct Request {
     pub replicas: Vec<Replica>,
     /// What to do with them.
     pub action: Action,
+    /// The snapshots that each replica keeps.
+    #[serde(default)]
+    pub kept: Option<usize>,
+    /// The disks are those of a VM, whose definition names their replicas.
+    #[serde(default)]
+    pub is_vm: bool,
+    /// They have replaced the disks that the replicas follow.
+    #[serde(default)]
+    pub has_new_source: bool,
+    /// Disks that a failover has replaced by the sender's become replicas.
+    #[serde(default)]
+    pub demotes_outdated: bool,
 }
 
 /// The replica of a disk of the sender.
@@ -52,13 +65,19 @@ pub struct Replica {
     pub lineage: String,
     /// If that disk was a replica once: the path of its original.
     pub original: Option<String>,
+    /// The identity of that disk, which a site on the same machine has too.
+    #[serde(default)]
+    pub id: String,
+    /// The pairing of that disk; 0.6.0 sends none.
+    #[serde(default)]
+    pub claim: Option<Pairing>,
 }
 
 /// What to do with the replicas.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Reply with the state of each.
+    /// Delete the snapshots beyond [`Request::kept`], and reply with the state of each.
     State,
     /// Apply the stream that follows to the only one.
     Receive {
@@ -67,7 +86,7 @@ pub enum Action {
         /// Accept a stream of another disk.
         has_new_source: bool,
     },
-    /// All have received this snapshot: store the definition, and delete old snapshots.
+    /// All have received this snapshot: make it a recovery point, and delete old snapshots.
     Conclude {
         /// Its name.
         snapshot: String,
@@ -76,15 +95,15 @@ pub enum Action {
         /// Their VM.
         vm: Option<ReplicatedVm>,
     },
-}
-
-/// A VM at the first site.
-#[derive(Serialize, Deserialize)]
-pub struct ReplicatedVm {
-    /// What it has besides its disks.
-    pub definition: Definition,
-    /// How that names the disk of each replica.
-    pub disks: Vec<Stored>,
+    /// Take their VM over. A site of 0.6.0 refuses this.
+    Promote {
+        /// The snapshot of its recovery point.
+        snapshot: String,
+        /// Only fail if that could not be done.
+        is_dry_run: bool,
+        /// Then start it.
+        starts: bool,
+    },
 }
 
 /// The reply to any request.
@@ -93,6 +112,12 @@ pub struct ReplicatedVm {
 pub struct Reply {
     /// The answer to [`Action::State`].
     pub states: Vec<String>,
+    /// The [`Replica::name`] of each replica in later requests.
+    pub names: Vec<String>,
+    /// The path of each.
+    pub paths: Vec<String>,
+    /// The answer to [`Action::Conclude`]: the number of the recovery point.
+    pub point: Option<u64>,
 }
 
 /// The input of a request's process.
@@ -160,15 +185,15 @@ impl<'a> Site<'a> {
     }
 
     /// Asks for the states of replicas. Later requests go to the first machine that has them.
-    pub fn states(&mut self, replicas: &[Replica]) -> Result<Vec<String>> {
+    pub fn states(&mut self, request: &Request) -> Result<Reply> {
         let mut failures = Vec::new();
         for _ in 0..self.unreachable.len() {
             let reply = match self.unreachable[self.current].clone() {
                 Some(why) => Err(refusal!(Failed, "{why}")),
-                None => self.ask(replicas, Action::State, &mut |_| Ok(())),
+                None => self.ask(request, &mut |_| Ok(())),
             };
             match reply {
-                Ok(Reply { states }) if states.len() == replicas.len() => return Ok(states),
+                Ok(reply) if reply.states.len() == request.replicas.len() => return Ok(reply),
                 Ok(_) => failures.push("the other site has not answered for each disk".into()),
                 Err(why) => failures.push(format!("{why:#}")),
             }
@@ -180,12 +205,9 @@ impl<'a> Site<'a> {
     /// Sends a request, and then what `stream` writes.
     pub fn ask(
         &mut self,
-        replicas: &[Replica],
-        action: Action,
+        request: &Request,
         stream: &mut dyn FnMut(&mut dyn Write) -> Result<()>,
     ) -> Result<Reply> {
-        let request =
-            Request { dir: self.destination.dir.clone(), replicas: replicas.into(), action };
         let mut command = self.command()?;
         let child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -199,7 +221,7 @@ impl<'a> Site<'a> {
             scope.spawn(move || kill_when_silent(pid, &signs));
             let output = scope.spawn(move || (child.wait_with_output(), drop(is_running)));
             let mut send = || {
-                writeln!(input, "{}", serde_json::to_string(&request)?)?;
+                writeln!(input, "{}", serde_json::to_string(request)?)?;
                 stream(&mut input)?;
                 anyhow::Ok(input.flush()?)
             };

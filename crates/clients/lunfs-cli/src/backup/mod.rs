@@ -5,6 +5,7 @@
 
 pub mod output;
 mod replicate;
+mod vm;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ use clap::{ArgGroup, Args, Parser, Subcommand, value_parser};
 use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
-pub use self::replicate::{Destination, Replicate};
+pub use self::replicate::{Destination, Link, Replicate};
+pub use self::vm::{Failover, Switch, VmCommand};
 use crate::name::DiskAt;
 use crate::transfer::Rate;
 use crate::waiting::Waiting;
@@ -66,6 +68,9 @@ pub enum Command {
     /// Keep replicas of disks and VMs up to date at another site, over ssh
     #[command(hide = true)]
     Replicate(Replicate),
+    /// Move VMs between two sites
+    #[command(hide = true, subcommand)]
+    Vm(VmCommand),
     /// Read a backup as the source of a disk; started by a daemon
     #[command(hide = true)]
     Supply(Supply),
@@ -95,7 +100,7 @@ pub struct Common {
 }
 
 /// The disks and VMs of a run.
-#[derive(Args)]
+#[derive(Args, Default)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(WHAT)))]
 pub struct Selection {
     /// Disks that belong together, at one instant. Their name is the path of the first. A
@@ -114,7 +119,7 @@ pub struct Selection {
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     #[arg(value_parser = value_parser!(u32).range(VMIDS))]
     pub vmid: Vec<u32>,
-    /// Each VM of this node of Proxmox VE that has a disk on a volume, also if it is stopped
+    /// Each domain of libvirt, and each VM of Proxmox VE, of this machine, also if it is stopped
     #[arg(long)]
     pub all_vms: bool,
     /// Leave out this domain, or the VM of Proxmox VE with this ID; may be repeated

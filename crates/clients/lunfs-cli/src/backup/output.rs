@@ -36,7 +36,7 @@ record! {
         pub mismatch: bool,
     }
 
-    /// The output of `replicate`.
+    /// The output of `replicate` and `vm switch`.
     pub struct Replicated {
         /// Each VM, and each disk or group of disks.
         pub subjects: Vec<ReplicatedSubject>,
@@ -53,6 +53,43 @@ record! {
         /// The data that was sent.
         #[unit(bytes)]
         pub transferred: u64,
+        /// The path of each replica at the other site; none if that has lunfs 0.6.0.
+        pub replicas: Vec<String>,
+        /// The number of the recovery point there; null without a new one, or with lunfs 0.6.0.
+        #[unit(id)]
+        pub point: Option<u64>,
+    }
+
+    /// The output of `vm failover`.
+    pub struct FailedOver {
+        /// Each VM; with --list, each recovery point.
+        pub vms: Vec<RecoveredVm>,
+    }
+
+    /// A VM at a recovery point.
+    pub struct RecoveredVm {
+        /// The name of a domain, or vm/ID.
+        pub name: String,
+        /// Its UUID, or null.
+        pub uuid: Option<String>,
+        /// The number of the point; null after a failure.
+        #[unit(id)]
+        pub point: Option<u64>,
+        /// Its snapshot; null after a failure.
+        pub snapshot: Option<String>,
+        /// Its time since 1970, by the clock of the site that has sent it; null after a failure.
+        #[unit(ms)]
+        pub as_of_ms: Option<u64>,
+        /// The paths of its disks; with --test, of their clones.
+        pub disks: Vec<String>,
+        /// The files that were not sent, and without which it cannot start here.
+        pub lacks: Vec<String>,
+        /// The path of a copy of the definition that this machine has got, or null.
+        pub definition: Option<String>,
+        /// With --test: the name of the test VM. Otherwise null.
+        pub test: Option<String>,
+        /// Why it has failed, or null.
+        pub error: Option<String>,
     }
 
     /// The output of `mend`.

@@ -22,10 +22,8 @@ pub struct Replicate {
     /// on this machine
     #[arg(long, value_name = "[HOST,HOST:]DIR", required_unless_present = "serve")]
     pub to: Option<Destination>,
-    /// The snapshots that each replica keeps
-    #[arg(long, value_name = "N", default_value_t = 24)]
-    #[arg(value_parser = value_parser!(u16).range(1..=500))]
-    pub keep: u16,
+    #[command(flatten)]
+    pub link: Link,
     /// The snapshots that each original keeps
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = value_parser!(u16).range(1..=60))]
@@ -36,18 +34,27 @@ pub struct Replicate {
     /// Skip what is younger, or is being sent, so that all machines can run the same timer
     #[arg(long, value_name = "AGE", value_parser = time::age)]
     pub older_than: Option<Duration>,
-    /// Other disks have replaced the originals: send all their data. The replicas keep their
+    /// These disks have replaced the ones that the replicas follow. The replicas keep their
     /// snapshots
     #[arg(long)]
     pub new_source: bool,
+    /// Answer the request of a sender on stdin
+    #[arg(long, hide = true, group = "what", conflicts_with = "to")]
+    pub serve: bool,
+}
+
+/// The options of all commands that send to another site.
+#[derive(Args)]
+pub struct Link {
+    /// The recovery points that each replica keeps
+    #[arg(long, value_name = "N", default_value_t = 24)]
+    #[arg(value_parser = value_parser!(u16).range(1..=500))]
+    pub keep: u16,
     /// The command and the options of ssh
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     pub ssh: String,
     #[command(flatten)]
     pub rate: Rate,
-    /// Answer the request of a sender on stdin
-    #[arg(long, hide = true, group = "what", conflicts_with = "to")]
-    pub serve: bool,
 }
 
 /// The other site.

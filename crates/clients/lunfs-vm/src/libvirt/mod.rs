@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `xml` | reads the XML. No I/O |
 //! | `switch`, `vhost`, [`copy`] | switch it to file exports; to sockets; to restored files |
+//! | `standby` | switches it to what another site has |
 //! | `domain`, [`pools`] | the files and the commands of a domain; of a storage pool |
 //! | `files`, [`users`] | the files of a domain; the users of its programs |
 //! | [`incoming`] | tells the destination of a migration from a start |
@@ -24,6 +25,7 @@ mod files;
 pub mod incoming;
 pub mod pools;
 pub mod revert;
+mod standby;
 pub mod state;
 mod switch;
 pub mod users;
@@ -46,6 +48,7 @@ use lunfs_sys::Mount;
 pub use self::domain::{Domain, RUNNING, define, has_daemon, ping, running, started};
 use self::domain::{VIRSH, virsh};
 pub use self::files::{DirectFiles, direct_files};
+pub use self::standby::TestDomain;
 pub use self::xml::{TPM_STATES, TpmState, Xml};
 use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause};
 use crate::vm::{Attachment, File, Role, Vm};
@@ -107,6 +110,15 @@ fn files_with_paths(xml: &Xml<'_>) -> Vec<File> {
         };
     }
     files
+}
+
+fn is_shut_off(name: &str) -> Result<bool> {
+    Ok(Domain::named(name).run("domstate", &[], "")?.trim() == "shut off")
+}
+
+fn is_saved(name: &str) -> Result<bool> {
+    let info = Domain::named(name).run("dominfo", &[], "")?;
+    Ok(info.lines().any(|line| line.split_whitespace().eq(["Managed", "save:", "yes"])))
 }
 
 impl Hypervisor for Libvirt {
@@ -217,6 +229,50 @@ impl Hypervisor for Libvirt {
         self.reserve(new)?;
         define(&exports::for_new_domain(&new.definition, new.attachment)?)?;
         state::complete(&Domain::named(&new.name))
+    }
+
+    fn ensure_installable(&self, name: &str, uuid: Option<&str>) -> Result<()> {
+        if self.claim_on(name)? == Claim::Free {
+            let Some(other) = Domain::with_uuid(uuid.unwrap_or_default())? else { return Ok(()) };
+            refuse!(Exists, "libvirt's domain {} has its UUID; nothing was done", other.name);
+        }
+        require!(
+            self.uuid_of(name)?.as_deref() == uuid,
+            Exists,
+            "libvirt has another domain {name}; nothing was done: use another machine"
+        );
+        require!(is_shut_off(name)?, Busy, "the domain {name} runs here; nothing was done");
+        Ok(())
+    }
+
+    fn install(&self, name: &str, definition: &str) -> Result<()> {
+        if self.claim_on(name)? == Claim::Taken && is_saved(name)? {
+            // First: after a crash in between, the old memory would meet the new disks.
+            Domain::named(name).run("managedsave-remove", &[], "")?;
+        }
+        define(definition)
+    }
+
+    fn is_off(&self, name: &str) -> Result<bool> {
+        let is_off = is_shut_off(name)?;
+        require!(!is_off || !is_saved(name)?, Busy, "libvirt has saved its memory: start it first");
+        Ok(is_off)
+    }
+
+    fn start(&self, name: &str) -> Result<()> {
+        Domain::named(name).boot()
+    }
+
+    fn shut_down(&self, name: &str) -> Result<()> {
+        Domain::named(name).shut_down()
+    }
+
+    fn start_command(&self, name: &str) -> String {
+        format!("virsh start {}", quoted(name))
+    }
+
+    fn removal_command(&self, name: &str) -> String {
+        format!("virsh destroy {0}; virsh undefine --nvram {0}", quoted(name))
     }
 
     fn backup_advice(&self, _: &Vm, _: &File) -> String {

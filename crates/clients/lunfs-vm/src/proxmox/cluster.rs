@@ -52,6 +52,12 @@ impl Storage {
         Some(self.images().join(owner.to_string()).join(file))
     }
 
+    /// The usual path of the image of a CD, if the volume ID is of this storage.
+    pub fn iso_of(&self, volume: &str) -> Option<PathBuf> {
+        let (_, name) = volume.split_once(':').filter(|(storage, _)| *storage == self.id)?;
+        Some(self.path.join("template").join(name))
+    }
+
     /// The directory of its images.
     pub fn images(&self) -> PathBuf {
         self.path.join(&self.images)

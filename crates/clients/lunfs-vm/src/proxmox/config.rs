@@ -55,12 +55,12 @@ pub struct VmCopy<'a> {
     pub generation: u128,
 }
 
-fn entry(line: &str) -> Option<(&str, &str)> {
+pub(super) fn entry(line: &str) -> Option<(&str, &str)> {
     let (key, value) = line.split_once(':').filter(|_| !line.starts_with('#'))?;
     Some((key, value.trim()))
 }
 
-fn without_number(key: &str) -> &str {
+pub(super) fn without_number(key: &str) -> &str {
     key.trim_end_matches(|last: char| last.is_ascii_digit())
 }
 
@@ -80,7 +80,7 @@ fn is_off(value: &str) -> bool {
 }
 
 impl<'t> Drive<'t> {
-    fn of(line: &'t str) -> Option<Drive<'t>> {
+    pub(super) fn of(line: &'t str) -> Option<Drive<'t>> {
         let (key, value) = entry(line).filter(|(key, _)| BUSES.contains(&without_number(key)))?;
         // One that is not understood counts as a disk, and fails its backup.
         let volume = property(value, &["", "file", "volume"]).unwrap_or(value);
@@ -109,7 +109,7 @@ impl<'t> Drive<'t> {
 }
 
 impl<'t> Config<'t> {
-    fn lines(self) -> impl Iterator<Item = &'t str> {
+    pub(super) fn lines(self) -> impl Iterator<Item = &'t str> {
         self.0.lines().take_while(|line| !line.starts_with('[')).filter(|line| !line.is_empty())
     }
 

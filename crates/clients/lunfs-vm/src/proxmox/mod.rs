@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`config`], [`cluster`] | the configuration of a VM; the guests and the storages. No I/O |
+//! | `standby` | switches a configuration to what another site has |
 //! | `new` | reserves the ID of a new VM, and completes that |
 //! | [`autostart`] | starts the guests that have lacked a volume at boot |
 //!
@@ -13,6 +14,7 @@ pub mod autostart;
 pub mod cluster;
 pub mod config;
 mod new;
+mod standby;
 
 use std::collections::BTreeMap;
 use std::fs::{self, TryLockError};
@@ -287,6 +289,50 @@ impl Hypervisor for Proxmox {
 
     fn define(&self, new: &NewVm) -> Result<()> {
         new::define(id_of(&new.name), new)
+    }
+
+    fn ensure_installable(&self, name: &str, uuid: Option<&str>) -> Result<()> {
+        let vmid = id_of(name);
+        require!(is_node(), Unsupported, "this machine is no node of Proxmox VE");
+        if self.claim_on(name)? == Claim::Free {
+            return Ok(());
+        }
+        require!(
+            self.uuid_of(name)?.as_deref() == uuid && uuid.is_some(),
+            Exists,
+            "Proxmox VE has a guest {vmid} without this VM's UUID; nothing was done. Removing that \
+             guest may also delete the replicas"
+        );
+        require!(status_of(vmid)? == "stopped", Busy, "the VM {vmid} runs here; nothing was done");
+        Ok(())
+    }
+
+    fn install(&self, name: &str, definition: &str) -> Result<()> {
+        let _lock = self.lock(&Vm { name: name.into(), ..Vm::default() })?;
+        new::install(id_of(name), definition)
+    }
+
+    fn is_off(&self, name: &str) -> Result<bool> {
+        let vmid = id_of(name);
+        let is_saved = Config(&read_config(vmid)?).value("vmstate").is_some();
+        require!(!is_saved, Busy, "it is hibernated: start it first");
+        Ok(status_of(vmid)? == "stopped")
+    }
+
+    fn start(&self, name: &str) -> Result<()> {
+        command::run(&["qm", "start", &id_of(name).to_string()]).map(drop)
+    }
+
+    fn shut_down(&self, name: &str) -> Result<()> {
+        command::run(&["qm", "shutdown", &id_of(name).to_string(), "--timeout", "290"]).map(drop)
+    }
+
+    fn start_command(&self, name: &str) -> String {
+        start_command(id_of(name))
+    }
+
+    fn removal_command(&self, name: &str) -> String {
+        format!("qm stop {0}; qm destroy {0}", id_of(name))
     }
 
     fn backup_advice(&self, vm: &Vm, drive: &File) -> String {

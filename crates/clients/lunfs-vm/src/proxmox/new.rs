@@ -4,7 +4,7 @@
 //! an ID together with whichever guest has that. Until the disks are complete, it has Proxmox's
 //! lock `create`, and a comment by which the same task knows it again.
 //!
-//! Invariant: only a configuration with both is ever replaced.
+//! Invariant: only a configuration with both is ever replaced, other than by a failover of its VM.
 
 use std::fs;
 use std::io::Write as _;
@@ -49,10 +49,12 @@ pub(super) fn reserve(vmid: u32, new: &NewVm) -> Result<()> {
         Claim::Reserved { task, .. } if task == new.task => return Ok(()),
         _ => refuse!(Exists, "Proxmox VE has a guest {vmid} already"),
     }
-    let path = config_path(vmid);
-    let text = locked(new, &new.definition);
+    create(&config_path(vmid), &locked(new, &new.definition))
+}
+
+fn create(path: &str, text: &str) -> Result<()> {
     // The cluster file system refuses an ID that any node has.
-    let written = fs::File::create_new(&path).and_then(|mut file| file.write_all(text.as_bytes()));
+    let written = fs::File::create_new(path).and_then(|mut file| file.write_all(text.as_bytes()));
     written.with_context(|| format!("cannot create {path}"))
 }
 
@@ -79,13 +81,26 @@ pub(super) fn define(vmid: u32, new: &NewVm) -> Result<()> {
         definition += &format!("{key}: {drive}\n");
     }
     reserved()?;
+    replace(&path, &definition)
+}
+
+/// Adds a VM, or replaces its configuration. The snapshots that it has at this site stay.
+pub(super) fn install(vmid: u32, definition: &str) -> Result<()> {
+    let path = config_path(vmid);
+    match read(&path)? {
+        Some(old) => replace(&path, &format!("{definition}{}", Config(&old).snapshots())),
+        None => create(&path, definition),
+    }
+}
+
+fn replace(path: &str, definition: &str) -> Result<()> {
     let temporary = format!("{path}.new");
     let replace = || {
         let mut file = fs::File::create(&temporary)?;
         file.write_all(definition.as_bytes())?;
         // Before the rename: a crash in between must not leave a short file under the name.
         file.sync_all()?;
-        fs::rename(&temporary, &path)
+        fs::rename(&temporary, path)
     };
     replace().with_context(|| format!("cannot write {path}"))
 }

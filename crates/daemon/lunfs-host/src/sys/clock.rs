@@ -1,11 +1,10 @@
 //! Clocks: `CLOCK_BOOTTIME` for all decisions, wall-clock time for file timestamps.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use lunfs_core::env::{Clock, Instant, IoFuture};
 use lunfs_format::Timestamp;
 use lunfs_sys::boottime;
-use rustix::time::{ClockId, clock_gettime};
 
 /// Longest single sleep. Timers stop during system suspend and `CLOCK_BOOTTIME` does not, so the
 /// clock is rechecked at least this often.
@@ -33,9 +32,9 @@ impl Clock for HostClock {
     }
 
     fn wall(&self) -> Timestamp {
-        let now = clock_gettime(ClockId::Realtime);
-        let nanos = u32::try_from(now.tv_nsec).expect("nanoseconds are below 10^9");
-        Timestamp { seconds: now.tv_sec, nanos }
+        // Linux sets no time before 1970.
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        Timestamp { seconds: now.as_secs().cast_signed(), nanos: now.subsec_nanos() }
     }
 }
 

@@ -8,17 +8,18 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
-use lunfs_mover::{receive, traits};
+use lunfs_mover::{promotion, traits};
 use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
 #[derive(Args)]
 pub struct Promote {
-    /// Replica, and the snapshot that it is to start from [default: the one received last]
+    /// Replica, and the snapshot that it is to start from [default: its last recovery point, or
+    /// else the one received last]
     #[arg(value_name = "DISK[@NAME]")]
     disk: DiskAt,
-    /// The other replicas of its VM. All start from the newest snapshot that each of them has
+    /// The other replicas of its VM. All start from the same snapshot
     #[arg(value_name = "DISK", conflicts_with = "json")]
     others: Vec<PathBuf>,
     /// Use either disk of an unfinished move whose other disk is lost, which may lack later
@@ -59,10 +60,10 @@ pub fn promote(
     let disks = disks.collect::<Result<Vec<_>>>()?;
     let snapshot = match others.is_empty() {
         true => snapshot.clone(),
-        false => Some(receive::common_snapshot(&disks, snapshot.as_deref())?),
+        false => Some(promotion::common_snapshot(&disks, snapshot.as_deref())?),
     };
     for (index, disk) in disks.iter().enumerate() {
-        if let Some(last) = receive::latest(disk)
+        if let Some(last) = promotion::last_received(disk)
             .ok()
             .filter(|last| !others.is_empty() && Some(&last.name) != snapshot.as_ref())
         {
@@ -81,9 +82,9 @@ pub fn promote(
 }
 
 fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> Result<()> {
-    let snapshot = receive::promote(disk, snapshot, force)?.map(|version| version.name);
+    let snapshot = promotion::promote(disk, snapshot, force)?.map(|version| version.name);
     lunfs_expected::forget_replica(disk);
-    if snapshot.as_deref().is_some_and(receive::is_of_demotion) {
+    if snapshot.as_deref().is_some_and(promotion::is_of_demotion) {
         errln!("{} is as it was at its demotion, without any writes of another site", disk.shown());
     }
     if let Some(warning) = traits::allocate(disk, false) {
@@ -103,7 +104,7 @@ fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> 
 /// Makes a disk a replica.
 pub fn demote(Demote { disk, json }: &Demote) -> Result<ExitCode> {
     let disk = resolve::disk(disk)?;
-    let (path, name) = (disk.shown(), receive::demote(&disk)?.name);
+    let (path, name) = (disk.shown(), promotion::demote(&disk)?.name);
     match json {
         true => out::json(Output { path, snapshot: Some(name) }),
         false => outln!("{path} is a replica; its snapshot {name} has its last state"),

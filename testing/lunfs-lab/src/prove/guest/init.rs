@@ -70,6 +70,8 @@ pub enum Action {
     WriteOnRequest,
     /// Report the number in the TPM, and count it up in the background
     CountInTpm,
+    /// Report the number in the TPM, and count it up once
+    CountBoot,
     /// Prepare the disk for sbd
     MakeSlots,
     /// Ping the second node with sbd until a line is entered, and then reset it
@@ -135,6 +137,7 @@ fn act(action: Action, options: &Options) -> Result<()> {
         Action::ReadBlocks => workers::run(tagged_disk(options.seed)?.readers()?),
         Action::WriteOnRequest => pause::write_on_request(),
         Action::CountInTpm => super::tpm::count(),
+        Action::CountBoot => super::tpm::count_boot(),
         Action::MakeSlots => cluster::make_slots(),
         Action::FirstNode => cluster::run_node(0),
         Action::SecondNode => cluster::run_node(1),

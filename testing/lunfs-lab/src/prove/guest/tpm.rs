@@ -41,14 +41,26 @@ fn write(tpm: &File, value: u64) -> Result<()> {
     Ok(())
 }
 
-/// Reports the counter. Then a thread counts it up, and reports each value as durable.
-pub fn count() -> Result<()> {
+/// Opens the TPM, and reports its number.
+fn open() -> Result<(File, u64)> {
     let tpm = File::options().read(true).write(true).open("/dev/tpm0").context("/dev/tpm0")?;
     let (index, attributes) = (INDEX.to_be_bytes(), ATTRIBUTES.to_be_bytes());
     let public: [&[u8]; 5] = [&[0, 0, 0, 14], &index, &[0, 0x0b], &attributes, &[0, 0, 0, 8]];
     let found =
         read(&tpm).or_else(|_| execute(&tpm, &[DEFINE_SPACE, OWNER], &public).map(|_| 0))?;
     report(&format!("tpm {found}"));
+    Ok((tpm, found))
+}
+
+/// Reports the number in the TPM, and counts it up once.
+pub fn count_boot() -> Result<()> {
+    let (tpm, found) = open()?;
+    write(&tpm, found + 1)
+}
+
+/// Reports the counter. Then a thread counts it up, and reports each value as durable.
+pub fn count() -> Result<()> {
+    let (tpm, found) = open()?;
     std::thread::spawn(move || {
         let counted = (found + 1..).try_for_each(|value| {
             std::thread::sleep(INTERVAL);

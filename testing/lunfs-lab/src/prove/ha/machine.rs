@@ -42,6 +42,11 @@ impl Machine {
         machine.mount().map(|()| machine)
     }
 
+    /// The process whose namespaces are the machine.
+    pub fn pid(&self) -> u32 {
+        self.init.id()
+    }
+
     /// Runs a script that must succeed.
     pub fn run(&self, script: &str) -> Result<String> {
         let mut sh = shell::command("nsenter", ["--mount", "--uts", "--target"]);

@@ -16,6 +16,7 @@ use lunfs_api::reply::JobKind;
 use lunfs_client::disk::{Disk, unique};
 use lunfs_client::failure::is_reply;
 use lunfs_format::xattr::EVICT_XATTR;
+use lunfs_rules::disk_state::Operation;
 
 use crate::job::{Disks, Follower, Job, Options};
 
@@ -25,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(250);
 
 /// Work that needs the locks of a replica.
 #[derive(Clone, Copy)]
-pub(super) enum Contender {
+pub enum Contender {
     /// Evicts any receiver.
     Promotion,
     /// Evicts one whose stream has stalled.
@@ -50,7 +51,7 @@ impl Contender {
     }
 
     /// Starts its job, which locks the replica.
-    pub fn start(self, replica: &Disk, options: &Options) -> Result<Job> {
+    pub(crate) fn start(self, replica: &Disk, options: &Options) -> Result<Job> {
         let start = || Job::start(JobKind::Receive, &Disks::Writes(replica, None), options);
         let is_busy = |started: &Result<Job>| {
             started.as_ref().is_err_and(|error| is_reply(error, &ErrorKind::Busy))
@@ -76,6 +77,22 @@ impl Contender {
             _ => started,
         }
     }
+
+    /// Runs `work` while no stream, promotion or move changes these replicas.
+    pub fn holding<T>(self, replicas: &[Disk], work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let mut jobs = Vec::new();
+        let locked = replicas.iter().try_for_each(|replica| {
+            jobs.push(self.start(replica, &Options::default())?);
+            // A promotion may have come before the locks.
+            replica.check(Operation::Receive)
+        });
+        let result = locked.and_then(|()| work());
+        for (job, replica) in jobs.into_iter().zip(replicas) {
+            // The caller reports a failure of its work.
+            job.end(Ok(()), format!("{} is released", replica.shown()))?;
+        }
+        result
+    }
 }
 
 /// Why a receiver must end, now that the attribute has changed to this value.
@@ -88,7 +105,7 @@ fn reason(value: &[u8], is_stalled: bool) -> Option<&'static str> {
 }
 
 /// Stops the job of a receiver for a contender, until the result is dropped.
-pub(super) fn watch(replica: &Disk, job: &Job, is_stalled: Arc<AtomicBool>) -> Result<Follower> {
+pub(crate) fn watch(replica: &Disk, job: &Job, is_stalled: Arc<AtomicBool>) -> Result<Follower> {
     let mut seen = replica.xattr(EVICT_XATTR)?;
     let replica = replica.clone();
     let pace = Arc::clone(&job.pace);

@@ -1,0 +1,45 @@
+//! Stops and starts a VM of this machine, through HA if it is under that.
+
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use lunfs_client::failure::require;
+use lunfs_client::wait::poll;
+use lunfs_ha::markers;
+use lunfs_rules::quoted;
+use lunfs_vm::{manager_of, proxmox};
+
+fn is_under_ha(name: &str) -> Result<bool> {
+    Ok(proxmox::vmid_in(name).is_none() && markers::is_marked(name)?)
+}
+
+fn order_ha(verb: &str, name: &str) -> Result<()> {
+    let mut command = Command::new("lunfs");
+    command.args(["ha", verb, "--", name]).stdin(Stdio::null()).stdout(Stdio::null());
+    let status = command.status().context("cannot run `lunfs ha`")?;
+    require!(status.success(), Failed, "`lunfs ha {verb}` has failed");
+    Ok(())
+}
+
+/// Starts a VM.
+pub fn start(name: &str) -> Result<()> {
+    if is_under_ha(name)? { order_ha("start", name) } else { manager_of(name).start(name) }
+}
+
+/// The command that does so, for people.
+pub fn start_command(name: &str) -> Result<String> {
+    if is_under_ha(name)? {
+        return Ok(format!("lunfs ha start {}", quoted(name)));
+    }
+    Ok(manager_of(name).start_command(name))
+}
+
+/// Has a guest shut down, and waits for that.
+pub fn shut_down(name: &str, limit: Duration) -> Result<()> {
+    let manager = manager_of(name);
+    if is_under_ha(name)? { order_ha("stop", name) } else { manager.shut_down(name) }?;
+    let has_stopped = || manager.is_off(name).map(|is_off| is_off.then_some(())).transpose();
+    poll(limit, has_stopped)
+        .context("its guest has not shut down in time: do that, and repeat the command")?
+}
