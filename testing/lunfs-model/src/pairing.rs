@@ -22,6 +22,8 @@ const OPEN: &str = "no replica refuses its leader, or a disk that was promoted f
 pub enum Rule {
     /// A promoted disk raises the epoch.
     Raise,
+    /// So does a leader that was demoted and promoted again.
+    Again,
     /// Two leaders of one epoch are told apart.
     Leader,
     /// A disk on another volume than its pairing names begins a pair of its own.
@@ -44,10 +46,10 @@ struct Disk {
     is_replica: bool,
     pairing: Option<Pairing>,
     descent: Vec<u8>,
-    /// It has begun the last step of its descent.
-    is_leader: bool,
-    /// Another disk may know of that step.
-    has_sent: bool,
+    /// It has sent or received a stream.
+    is_paired: bool,
+    /// It has begun no stream since its promotion.
+    is_unannounced: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -119,7 +121,8 @@ impl Pairs {
         if !self.lacks(Rule::Claim) {
             disk.pairing = Some(claim);
         }
-        disk.has_sent = true;
+        disk.is_paired = true;
+        disk.is_unannounced = false;
         let stream = Stream { claim, descent: disk.descent.clone(), to, is_applied: false };
         state.stream.replace(stream).is_none().then_some(())
     }
@@ -138,25 +141,31 @@ impl Pairs {
                 return Some(());
             }
             let is_later = descent == old.descent || descent.len() > old.descent.len();
-            // A disk that was never sent has nothing by which to refuse a stream.
-            let has_promise = !old.is_leader || old.has_sent;
-            state.has_wrongly_admitted |= has_promise && !(is_related && is_later);
+            state.has_wrongly_admitted |= old.is_paired && !(is_related && is_later);
         }
         let mut pairing = Some(Pairing::to_follow(claim, to.into()));
         if self.lacks(Rule::Follow) && !is_applied {
             pairing = slot.as_ref().and_then(|old| old.pairing);
             state.stream = Some(Stream { claim, descent: descent.clone(), to, is_applied: true });
         }
-        *slot = Some(Disk { is_replica: true, pairing, descent, ..Disk::default() });
+        *slot = Some(Disk {
+            is_replica: true,
+            pairing,
+            descent,
+            is_paired: true,
+            is_unannounced: false,
+        });
         Some(())
     }
 }
 
-fn promote(state: &mut State, index: u8) -> Option<()> {
+fn promote(state: &mut State, index: u8, without: Option<Rule>) -> Option<()> {
     let disk = state.disks[usize::from(index)].as_mut().filter(|disk| disk.is_replica)?;
     disk.is_replica = false;
-    if !std::mem::replace(&mut disk.is_leader, true) {
-        disk.descent.push(index);
+    disk.is_unannounced = true;
+    disk.descent.push(index);
+    if without != Some(Rule::Again) {
+        disk.pairing = disk.pairing.map(Pairing::to_promote);
     }
     // It evicts a receiver that has begun.
     state.stream.take_if(|stream| stream.to == index && stream.is_applied);
@@ -168,8 +177,8 @@ fn demote(state: &mut State, index: u8) -> Option<()> {
     let disk = state.disks[usize::from(index)].as_mut().filter(|disk| !disk.is_replica)?;
     disk.is_replica = true;
     // This undoes a promotion of which no other disk knows.
-    if !disk.has_sent && disk.descent.pop().is_some() {
-        disk.is_leader = false;
+    if std::mem::take(&mut disk.is_unannounced) {
+        disk.descent.pop();
     }
     Some(())
 }
@@ -177,7 +186,7 @@ fn demote(state: &mut State, index: u8) -> Option<()> {
 fn copy(state: &mut State, index: u8) -> Option<()> {
     let mut disk = state.disks[usize::from(index)].clone()?;
     disk.descent.push(COPY);
-    let copy = Disk { is_replica: false, is_leader: true, ..disk };
+    let copy = Disk { is_replica: false, ..disk };
     state.disks[usize::from(COPY)].replace(copy).is_none().then_some(())
 }
 
@@ -186,8 +195,7 @@ impl Model for Pairs {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let original = Disk { is_leader: true, ..Disk::default() };
-        vec![State { disks: [Some(original), None, None, None], ..State::default() }]
+        vec![State { disks: [Some(Disk::default()), None, None, None], ..State::default() }]
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
@@ -205,7 +213,7 @@ impl Model for Pairs {
             Action::Send(from, to) => self.send(&mut state, from, to),
             Action::Receive => self.receive(&mut state),
             Action::Break => state.stream.take().map(drop),
-            Action::Promote(index) => promote(&mut state, index),
+            Action::Promote(index) => promote(&mut state, index, self.without),
             Action::Demote(index) => demote(&mut state, index),
             Action::Copy(index) => copy(&mut state, index),
         }?;
@@ -242,6 +250,7 @@ pub fn cases() -> Vec<Case> {
     vec![
         case("pairs", None),
         case("pairs whose promotions keep the epoch", Some(Rule::Raise)),
+        case("pairs whose demoted leader returns to its epoch", Some(Rule::Again)),
         case("pairs whose leaders are all alike", Some(Rule::Leader)),
         case("pairs that ignore their volumes", Some(Rule::Home)),
         case("pairs whose senders store no claim", Some(Rule::Claim)),

@@ -12,6 +12,7 @@ use lunfs_client::failure::refusal;
 use lunfs_client::location;
 use lunfs_disks::list;
 use lunfs_expected::{Expectations, Limit};
+use lunfs_mover::points;
 use lunfs_paths::resolve::{self, Directory, Target};
 use lunfs_paths::series;
 use lunfs_sys::Mount;
@@ -65,6 +66,11 @@ pub fn owner_of(name: &str) -> Option<String> {
     manager_of(name).uuid_of(name).ok()?
 }
 
+/// The name of this machine.
+pub fn machine_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
 /// The drives of a VM that may be disks of a volume. `None`: the VM is unfinished.
 fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
     let Some(vmid) = proxmox::vmid_in(name) else {
@@ -83,25 +89,31 @@ fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
 }
 
 /// Why a VM with these drives is not this machine's to work on, if so.
-fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<&'static str>> {
+fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<String>> {
     let mut is_standby = true;
     let mut is_written = false;
+    let mut machine = None;
     for drive in drives {
         let (disk, _) = series::find(&drive.find()?)?;
         is_standby &= disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica);
+        machine = machine.or(points::last(&disk)?.and_then(|point| point.machine));
         // A shared disk may have other writers than its VM.
         let found = disk.call(request::Disk { path: disk.path(), space: false })?;
         is_written |= found.writer.flatten().is_some() && found.multi_writer != Some(true);
     }
-    // Several machines of libvirt may have a definition of one domain.
-    let is_domain = proxmox::vmid_in(name).is_none();
-    Ok(if is_standby && *kind == Routine::Replication {
-        Some("its disks are replicas")
-    } else if is_written && is_domain && Libvirt.is_off(name)? {
-        Some("it runs on another machine")
-    } else {
-        None
-    })
+    let is_replication = *kind == Routine::Replication;
+    if is_standby && is_replication {
+        return Ok(Some("its disks are replicas".into()));
+    }
+    // Several machines of libvirt may have a definition of one domain, and outdated local state.
+    let other = machine.filter(|machine| is_replication && *machine != machine_name());
+    let why = match other {
+        _ if is_written => Some("it runs on another machine".into()),
+        Some(machine) => Some(format!("{machine} has sent it last; --domain sends it from here")),
+        None => None,
+    };
+    let is_in_doubt = why.is_some() && proxmox::vmid_in(name).is_none() && Libvirt.is_off(name)?;
+    Ok(why.filter(|_| is_in_doubt))
 }
 
 /// Whether a run over all VMs works on this one. After an error it does, and fails for that VM.

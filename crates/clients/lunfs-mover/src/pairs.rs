@@ -85,6 +85,11 @@ pub(crate) fn follow(replica: &Disk, claim: Pairing) -> Result<()> {
     store(replica, Pairing::to_follow(claim, place_of(replica)?.volume))
 }
 
+/// Makes a locked replica lead the next epoch once it is promoted.
+pub(crate) fn prepare_promotion(replica: &Disk) -> Result<()> {
+    of(replica)?.map_or(Ok(()), |pairing| store(replica, pairing.to_promote()))
+}
+
 /// Lets a disk that was restored in the place of its original send to the replicas of that.
 pub fn mark_restored(disk: &Disk) -> Result<()> {
     store(disk, Pairing::first(place_of(disk)?, Origin::Restored))

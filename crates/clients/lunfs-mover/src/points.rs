@@ -38,6 +38,8 @@ pub struct Point {
     pub vm: Option<VmName>,
     /// The files that were not sent, and without which the VM cannot start at this site.
     pub lacks: Vec<String>,
+    /// At the site that has taken the snapshot: the machine that had the VM.
+    pub machine: Option<String>,
 }
 
 /// Identifies a VM.
@@ -59,6 +61,8 @@ pub struct NewPoint<'a> {
     pub vm: Option<VmName>,
     /// As in [`Point`].
     pub lacks: Vec<String>,
+    /// As in [`Point`].
+    pub machine: Option<String>,
     /// What [`definition`] will return.
     pub definition: Vec<u8>,
     /// The greatest number that its VM has on other disks.
@@ -97,6 +101,11 @@ pub fn in_order(disk: &Disk) -> Result<Vec<(Version, Option<Point>)>> {
     Ok(all)
 }
 
+/// The point of a disk that has the greatest number.
+pub fn last(disk: &Disk) -> Result<Option<Point>> {
+    Ok(in_order(disk)?.pop().and_then(|(_, point)| point))
+}
+
 /// The ID of the point that exactly these disks, in this order, would have of a snapshot.
 pub fn id_for(disks: &[Disk], snapshot: &str) -> Result<String> {
     let ids = disks.iter().map(|disk| Ok(disk.history()?.id)).collect::<Result<Vec<_>>>()?;
@@ -105,7 +114,7 @@ pub fn id_for(disks: &[Disk], snapshot: &str) -> Result<String> {
 
 /// Adds a point after all others of these disks, which all have its snapshot. Returns its number.
 pub fn add(disks: &[Disk], new: NewPoint<'_>) -> Result<u64> {
-    let NewPoint { snapshot, vm, lacks, definition, mut after } = new;
+    let NewPoint { snapshot, vm, lacks, machine, definition, mut after } = new;
     assert!(snapshot.starts_with(REPLICATED), "only replication makes recovery points");
     for disk in disks {
         disk.version(snapshot)?;
@@ -122,6 +131,7 @@ pub fn add(disks: &[Disk], new: NewPoint<'_>) -> Result<u64> {
         index: 0,
         vm,
         lacks,
+        machine,
     };
     for disk in disks {
         disk.set_xattr(&record_name(snapshot), Some(&serde_json::to_vec(&point)?))?;

@@ -14,7 +14,7 @@ use crate::job::{Disks, Job, Options};
 use crate::plan::{REPLICATED, TEMPORARY, id_of};
 use crate::target::{Target, current_of};
 use crate::traits::{self, Scope};
-use crate::{points, scrub, snapshots};
+use crate::{pairs, points, scrub, snapshots};
 
 /// Begins the name of the snapshot that keeps a demoted disk's last state.
 const DEMOTED: &str = "demoted-";
@@ -208,6 +208,10 @@ pub fn promote(disk: &Disk, snapshot: Option<&str>, force: bool) -> Result<Optio
                 // By this, a failover that was killed gives the other disks the same point.
                 points::set_heads(std::slice::from_ref(disk), &version.name)?;
             }
+        }
+        if role.kind == RoleKind::Replica {
+            // Before the role ends: after a crash in between, it could pass for an outdated disk.
+            pairs::prepare_promotion(disk)?;
         }
         let (path, role, unchanged_since, accepts_damage) = (disk.path(), None, None, force);
         disk.call(request::SetRole { path, role, unchanged_since, promotes, accepts_damage })?;

@@ -117,8 +117,8 @@ pub trait Hypervisor: Sync {
     /// Boots a VM.
     fn start(&self, name: &str) -> Result<()>;
 
-    /// Asks its guest to shut down. That may go on after this has returned.
-    fn shut_down(&self, name: &str) -> Result<()>;
+    /// Asks its guest to shut down. This waits up to `limit`, or not at all.
+    fn shut_down(&self, name: &str, limit: Duration) -> Result<()>;
 
     /// The command that starts a VM, for people.
     fn start_command(&self, name: &str) -> String;

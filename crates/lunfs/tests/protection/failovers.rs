@@ -20,8 +20,8 @@ fn a_site_fails_over_and_returns_with_all_writes_of_the_second() {
     ));
     let said = sites.ok("far lunfs vm failover --all --start");
     assert_eq!(said.matches("promoted to recovery point 1 of 20").count(), 2, "{said}");
-    sites.ok("cmp sent far/vm/d; cmp vm.vars far/vm/vm.promoted.nvram; [ -e far.libvirt/web.on ]
-        grep far/vm/vm.promoted.nvram far.libvirt/vm.xml; echo 2 >far/vm/vm.promoted.nvram
+    sites.ok("cmp sent far/vm/d; cmp vm.vars far/vm/vm.promoted-*.nvram; [ -e far.libvirt/web.on ]
+        grep far/vm/vm.promoted-*.nvram far.libvirt/vm.xml; echo 2 >$(ls far/vm/vm.promoted-*.nvram)
         far lunfs vm failover --all");
     sites.refused("far lunfs vm failover vm", "are promoted");
     assert_eq!(codes(&site, "far"), "");
@@ -32,7 +32,7 @@ fn a_site_fails_over_and_returns_with_all_writes_of_the_second() {
     sites.ok(&format!(
         "[ -e far.libvirt/vm.on ]; mv near.libvirt/vm.on near.libvirt/vm.saved
         echo 'echo last 1<>far/vm/e; cp far/vm/e last' >last-writes; {back}
-        cmp last a/vm/e; cmp sent a/vm/d; [ $(cat a/vm/vm.promoted.nvram) = 2 ]
+        cmp last a/vm/e; cmp sent a/vm/d; [ $(cat a/vm/vm.promoted-*.nvram) = 2 ]
         [ \"$(ls near.libvirt/vm.* far.libvirt/vm.* | xargs)\" = \
           'far.libvirt/vm.xml near.libvirt/vm.on near.libvirt/vm.xml' ]; never cat far/vm/d"
     ));
@@ -134,4 +134,52 @@ fn a_vm_of_proxmox_is_tested_and_fails_over_with_its_firewall() {
         [ $(head -c 6 b/images/100/vm-100-disk-1.raw) = frozen ]
         for line in 'scsi0: ds2:100/' 'ide2: none' net0 '.one.$'; do grep \"^$line\" {config}; done"
     ));
+}
+
+/// Both sites were promoted from one point, and the switch demoted whichever did not run it.
+#[test_needs(fuse)]
+fn a_switch_demotes_no_site_that_has_failed_over_since_the_last_switch() {
+    let site = Site::new("rivals");
+    let sites = Sites::new(&site);
+    let there = "lunfs vm switch vm --to far:$PWD/far";
+    sites.ok(&format!("{VM}; {there}"));
+    sites.refused(there, "`lunfs vm failover` there");
+    sites.ok("lunfs vm failover vm --from a; put a/vm/d 0 1; cp a/vm/d newer");
+    sites.refused("far lunfs vm switch vm --to near:$PWD/a", "may have newer data");
+    sites.ok("rm far.libvirt/vm.on; lunfs disk demote far/vm/d; lunfs disk demote far/vm/e");
+    sites.refused(there, "--new-source");
+    sites.ok(&format!("{there} --new-source; cmp newer far/vm/d"));
+}
+
+/// Each of these left a disk whose old point the failover took for the last one.
+#[test_needs(fuse)]
+fn no_disk_that_a_vm_has_lost_takes_its_failover_back() {
+    let site = Site::new("leftovers");
+    let sites = Sites::new(&site);
+    // The VM goes back to a disk that it has had before.
+    sites.ok("disk a/d a/e a/f; for d in d e e e d; do domain vm a/$d; sync --domain vm; done
+        far lunfs vm failover --list | tail -n 1 | grep 'point 5 '
+        domain vm a/d a/f; sync --domain vm; far lunfs vm failover vm; cmp a/d far/d");
+    // It loses a promoted disk, and returns to a site that has lost all.
+    sites.ok("sed -i /far.f/d far.libvirt/vm.xml; rm a/d a/f near.libvirt/*
+        far lunfs vm switch vm --to near:$PWD/a; put a/d 0 1; sync --domain vm
+        far lunfs vm failover vm --from far; cmp a/d far/d");
+    // A disk passes to another VM.
+    sites.ok("disk a/x a/y; domain old a/x a/y; sync --domain old
+        put a/y 0 1; domain young a/y; sync --domain young");
+    sites.refused("far lunfs vm failover --all --from far", "of another VM by now");
+    sites.ok("cmp a/y far/y");
+}
+
+#[test_needs(fuse)]
+fn a_failover_of_all_vms_names_what_it_leaves_out_and_goes_back_behind_no_demotion() {
+    let site = Site::new("omitted");
+    let sites = Sites::new(&site);
+    sites.ok(&format!(
+        "{VM}; disk a/plain; sync a/plain; far lunfs vm failover vm; put far/vm/d 0 1
+        lunfs disk demote far/vm/d; lunfs disk demote far/vm/e"
+    ));
+    sites.refused("far lunfs vm failover --all", "far/plain has no recovery point of a VM");
+    sites.refused("far lunfs vm failover vm", "may have later data");
+    sites.ok("far lunfs vm failover vm --point 1; cmp a/vm/d far/vm/d");
 }

@@ -51,7 +51,8 @@ fn a_resumed_snapshot_becomes_a_point_with_the_definition_of_its_instant() {
         head -c 100K /dev/urandom | tee first.vars >vm.vars");
     sites.refused("sync --domain vm", "cannot receive");
     sites.ok("rm cut; put a/d 0 1; echo later >vm.vars; sync --domain vm | grep 'point 2$'
-        far lunfs vm failover vm --point 1; cmp first far/d; cmp first.vars far/vm.promoted.nvram");
+        far lunfs vm failover vm --point 1; cmp first far/d
+        cmp first.vars far/vm.promoted-*.nvram");
 }
 
 /// After one run with such a clock, each later one deleted its own snapshot, and a promotion called
@@ -84,9 +85,13 @@ fn a_replica_that_cannot_start_is_not_good_and_a_medium_never_prevents_that() {
     ));
     assert!(said.contains("without its medium") && said.contains("cannot start here"), "{said}");
     assert_eq!(codes(&site, "far"), "replica_failed");
-    sites.refused("lunfs vm switch vm --to far:$PWD/far", "could not start here");
+    sites.refused("lunfs vm switch vm --to far:$PWD/far", "would stay behind");
+    sites.refused("lunfs vm switch vm --to far:$PWD/far --without-excluded", "could not start");
     sites.ok("[ -e near.libvirt/vm.on ]; touch scratch; sync --domain vm");
     wait_until("all is well", || codes(&site, "far").is_empty());
+    // That file may be another VM's.
+    sites.refused("far lunfs vm failover vm --start", "which was not sent");
+    sites.ok("[ ! -e far.libvirt/vm.on ]");
 }
 
 /// Retention followed only a success, and the message advised an option that does not exist.
@@ -127,6 +132,10 @@ fn a_run_over_all_vms_takes_the_stopped_ones_and_leaves_out_what_is_not_its_own(
     assert_eq!(codes(&site, "a"), "");
     drop(guest);
     site.ok("lunfs unexport b/away");
+    // Another machine may have an outdated definition of a stopped domain.
+    sites
+        .ok("unshare --uts sh -c 'hostname other; lunfs replicate --domain off --to far:$PWD/far'");
+    assert_eq!(names("--all-vms --except away"), "on");
 }
 
 /// A timer starts no run while one lasts, so no VM was replicated until such a copy had ended.

@@ -380,7 +380,9 @@ fn run_vm_commands(all: &mut Comparison<'_>) {
     ));
     all.run(&[&format!("replicate --domain v --to {far}"), "vm failover --list"]);
     shell("touch gone");
-    all.run(&[&format!("vm switch v --to {far}")]);
+    all.run(&[&format!("vm switch v --to {far} --without-excluded")]);
+    all.run(&[&format!("vm switch v --to {} --without-excluded", shell("realpath a"))]);
+    all.run(&["vm failover v --from a/far"]);
     shell("rm -r a/far a/guest bin/virsh");
 }
 

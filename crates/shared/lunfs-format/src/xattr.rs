@@ -51,7 +51,9 @@ pub const TOGETHER_XATTR: &[u8] = b"trusted.lunfs-together";
 pub const PAIR_XATTR: &[u8] = b"trusted.lunfs-pair";
 /// Followed by the hash of a snapshot's name: the record of its recovery point.
 pub const POINT_XATTR: &[u8] = b"trusted.lunfs-point.";
-/// Followed by that hash and a number: a part of the definition of the point's VM.
+/// On a directory of replicas, followed by the hash of a VM: the number of its last point.
+pub const COUNTER_XATTR: &[u8] = b"trusted.lunfs-points.";
+/// Followed by the hash of a snapshot's name and a number: a part of its point's definition.
 pub const DEFINITION_XATTR: &[u8] = b"trusted.lunfs-definition.";
 /// On a replica: each change asks its receiver to end.
 pub const EVICT_XATTR: &[u8] = b"trusted.lunfs-evict";

@@ -44,7 +44,7 @@ pub struct Pairing {
     pub origin: Origin,
     /// Its own volume. A move changes this, and a copy of the volume does not.
     pub home: u64,
-    /// The volume of the leader, unless this disk is that.
+    /// The volume of the leader, unless this disk still leads the term.
     pub follows: Option<u64>,
 }
 
@@ -94,6 +94,12 @@ impl Pairing {
     /// What a replica on this volume stores before it applies a stream with this claim.
     pub fn to_follow(claim: Pairing, volume: u64) -> Pairing {
         Pairing { home: volume, follows: claim.follows.or(Some(claim.home)), ..claim }
+    }
+
+    /// What a replica stores before its promotion. A leader that was demoted begins a new epoch
+    /// too, since another site may have been promoted meanwhile.
+    pub fn to_promote(self) -> Pairing {
+        Pairing { follows: self.follows.or(Some(self.home)), ..self }
     }
 
     /// What the target of a move stores. A disk on a copy of its volume stays a copy.
@@ -154,6 +160,7 @@ mod tests {
             (second, first, true, Err(Refusal::Outdated)),
             (second, promoted(first, 3), true, Err(Refusal::Rival)),
             (second, promoted(second, 1), false, Ok(())),
+            (second, Pairing::to_lead(Some(first.to_promote()), on(1)), true, Err(Refusal::Rival)),
             (first, copy, true, Err(Refusal::Copied)),
             (first, moved_copy, true, Err(Refusal::Copied)),
             (first, promoted(copy, 3), true, Err(Refusal::Foreign)),

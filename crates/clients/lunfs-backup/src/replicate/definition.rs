@@ -8,6 +8,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
+use lunfs_mover::plan::hash;
 use lunfs_mover::points::{self, VmName};
 use lunfs_paths::series;
 use lunfs_sys::text::decode;
@@ -83,8 +84,9 @@ impl ReplicatedVm {
         })
     }
 
-    /// Its definition, which then needs no CD that this site lacks.
-    fn for_this_site(&self) -> Result<Definition> {
+    /// Its definition, which then needs no CD that this site lacks, and tells the guest that it has
+    /// gone back in time.
+    fn for_this_site(&self, snapshot: &str) -> Result<Definition> {
         let name = &self.definition.name;
         let text = match self.definition.vmid {
             None => Xml::parse(self.text()?)?.with_optional_media(|file| {
@@ -107,6 +109,10 @@ impl ReplicatedVm {
             }
         };
         let mut definition = self.definition.clone();
+        let text = match definition.vmid {
+            None => Xml::parse(&text)?.with_generation(hash(snapshot)),
+            Some(_) => text,
+        };
         definition.files.insert(self.key().into(), text.into_bytes());
         Ok(definition)
     }
@@ -120,7 +126,7 @@ impl ReplicatedVm {
             "the definition has other disks than its recovery point"
         );
         let beside = Beside {
-            definition: &self.for_this_site()?,
+            definition: &self.for_this_site(snapshot)?,
             stem: &format!("{}.{kind}", self.definition.name),
             disks: &Vec::from_iter(self.disks.iter().zip(disks)),
             version: snapshot,
@@ -129,6 +135,21 @@ impl ReplicatedVm {
         let path = beside.write_all()?.context("the VM has no definition")?;
         let text = std::fs::read_to_string(series::real(decode(&path).as_ref())?);
         Ok(Written { text: text.with_context(|| format!("cannot read {path}"))?, path })
+    }
+
+    /// The paths of the disks that it writes besides these. Here, they may be another VM's.
+    pub fn unsent(&self, written: &Written, disks: &[Disk]) -> Result<Vec<String>> {
+        if self.definition.vmid.is_some() {
+            return Ok(Vec::new());
+        }
+        let path_of = |file: File| match file.attachment {
+            Attachment::Export(path) | Attachment::Direct(path) | Attachment::Device(path) => {
+                Some(path).filter(|path| file.is_written && path.starts_with('/'))
+            }
+            _ => None,
+        };
+        let paths = Xml::parse(&written.text)?.files().into_iter().filter_map(path_of);
+        Ok(paths.filter(|path| disks.iter().all(|disk| disk.shown() != *path)).collect())
     }
 
     /// The files that it has left behind, and without which it cannot start on this machine.

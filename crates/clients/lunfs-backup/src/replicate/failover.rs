@@ -16,6 +16,7 @@ use lunfs_cli::backup::output::{FailedOver, RecoveredVm};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_mover::eviction::Contender;
+use lunfs_mover::plan::digest;
 use lunfs_mover::points::{self, Point, VmName};
 use lunfs_mover::{promotion, traits};
 use lunfs_rules::disk_state::Operation;
@@ -25,7 +26,7 @@ use lunfs_terminal::time::duration;
 use lunfs_vm::{manager_of, proxmox};
 
 use super::definition::ReplicatedVm;
-use super::inventory::{self, Standby};
+use super::inventory::{self, Inventory, Standby};
 use super::{power, rehearsal};
 use crate::manifest::{Definition, FIREWALL};
 use crate::placement;
@@ -56,19 +57,20 @@ pub fn install(name: &VmName, text: &str, definition: &Definition) -> Result<()>
             placement::replace(&path, rules.map_or(&[], |rules| rules))?;
         }
     }
-    manager.install(&name.name, text)
+    manager.install(&name.name, text)?;
+    power::redefine(&name.name)
 }
 
-fn row_of(point: &Point, disk: &Disk) -> Result<RecoveredVm> {
+fn row_of(point: &Point, disks: &[Disk]) -> Result<RecoveredVm> {
     let VmName { name, uuid } = point.vm.clone().unwrap_or_default();
-    let as_of_ms = disk.version(&point.snapshot)?.created_ms();
+    let as_of_ms = disks[0].version(&point.snapshot)?.created_ms();
     Ok(RecoveredVm {
         name,
         uuid,
         point: Some(point.number),
         snapshot: Some(point.snapshot.clone()),
         as_of_ms: Some(as_of_ms),
-        disks: point.disks.clone(),
+        disks: disks.iter().map(Disk::shown).collect(),
         lacks: point.lacks.clone(),
         ..RecoveredVm::default()
     })
@@ -97,8 +99,7 @@ impl Takeover {
 
     /// What a user is told of it.
     pub fn row(&self) -> Result<RecoveredVm> {
-        let disks = self.disks.iter().map(Disk::shown).collect();
-        Ok(RecoveredVm { disks, ..row_of(&self.point, &self.disks[0])? })
+        row_of(&self.point, &self.disks)
     }
 
     /// The disks that are not promoted yet. Fails if this machine could not take the VM.
@@ -142,19 +143,28 @@ impl Takeover {
         let replicas = self.check(accepts_damage)?;
         let define = || {
             // Not the files of the replica, which a late request of the other site may rewrite.
-            let written = self.vm.write_beside(&self.disks, "promoted", snapshot)?;
+            // Another VM of this name may have its disks in the same directory.
+            let kind =
+                format!("promoted-{}", &digest(self.name.uuid.as_deref().unwrap_or(""))[..8]);
+            let written = self.vm.write_beside(&self.disks, &kind, snapshot)?;
             install(&self.name, &written.text, &self.vm.definition)?;
-            Ok((self.vm.lacks(&written)?, written.path))
+            Ok(written)
         };
-        let (lacks, definition) = Contender::Promotion.holding(&replicas, define)?;
+        let written = Contender::Promotion.holding(&replicas, define)?;
         for replica in &replicas {
             promotion::promote(replica, Some(snapshot), accepts_damage)
                 .context("it cannot start until all its disks are promoted: repeat the command")?;
             lunfs_expected::forget_replica(replica);
         }
-        let warnings = replicas.iter().filter_map(|disk| traits::allocate(disk, false));
-        warnings.for_each(|warning| errln!("{warning}"));
-        Ok(RecoveredVm { lacks, definition: Some(definition), ..self.row()? })
+        for disk in &replicas {
+            traits::allocate(disk, false).inspect(|warning| errln!("{}: {warning}", disk.shown()));
+        }
+        Ok(RecoveredVm {
+            lacks: self.vm.lacks(&written)?,
+            unsent: self.vm.unsent(&written, &self.disks)?,
+            definition: Some(written.path),
+            ..self.row()?
+        })
     }
 }
 
@@ -165,26 +175,14 @@ pub fn run(options: &Failover, json: bool) -> Result<()> {
         Invalid,
         "--point is for one VM at a time; nothing was done"
     );
-    let all = inventory::all(options.from.as_deref())?;
-    let mut chosen = Vec::from_iter(options.vms.iter().map(|it| (it, inventory::named(&all, it))));
-    if chosen.is_empty() {
-        let waiting = all.iter().filter(|standby| !standby.is_promoted());
-        for standby @ Standby { vm: VmName { name, .. }, .. } in waiting {
-            // A name that several VMs have is refused.
-            let found = if options.list { Ok(standby) } else { inventory::named(&all, name) };
-            chosen.push((name, found));
-        }
-        require!(options.list || !all.is_empty(), NotFound, "no VM has a recovery point here");
-    }
+    let inventory = inventory::take(options.from.as_deref())?;
     let mut rows = Vec::new();
-    for (name, standby) in chosen {
+    for (name, standby) in chosen(&inventory, options)? {
         let done = standby.and_then(|standby| match options.list {
-            true => standby.points()?.iter().map(|(point, disk)| row_of(point, disk)).collect(),
-            false => Ok(vec![recover(standby, options)?]),
+            true => list(standby),
+            false => Ok(vec![recover(&standby.refreshed()?, options)?]),
         });
-        let failed =
-            |why| RecoveredVm { name: name.clone(), error: Some(why), ..Default::default() };
-        for row in done.unwrap_or_else(|why| vec![failed(format!("{why:#}"))]) {
+        for row in done.unwrap_or_else(|why| vec![failed(name, &why)]) {
             print(&row, options, json)?;
             rows.push(row);
         }
@@ -197,18 +195,72 @@ pub fn run(options: &Failover, json: bool) -> Result<()> {
         false => {}
     }
     require!(failed == 0, Failed, "{failed} of {all} have failed");
+    require!(
+        inventory.unknown == 0 || !options.vms.is_empty(),
+        Failed,
+        "not all disks could be examined, so a VM may be missing"
+    );
     Ok(())
 }
 
+/// The VMs that the command concerns, each with the name that its failure gets.
+fn chosen<'a>(
+    inventory: &'a Inventory,
+    options: &'a Failover,
+) -> Result<Vec<(&'a str, Result<&'a Standby>)>> {
+    let mut all = Vec::from_iter(options.vms.iter().map(|word| (&**word, inventory.named(word))));
+    if !all.is_empty() {
+        return Ok(all);
+    }
+    for replica in &inventory.loose {
+        errln!("{} has no recovery point of a VM, and is left out", replica.shown());
+    }
+    require!(
+        options.list || !inventory.vms.is_empty(),
+        NotFound,
+        "no VM has a recovery point here"
+    );
+    for standby in &inventory.vms {
+        let name = &*standby.vm.name;
+        match standby.is_promoted() {
+            Ok(true) => errln!("{name} is left out, since it is promoted already"),
+            Ok(false) if options.list => all.push((name, Ok(standby))),
+            // This refuses a name that several VMs have.
+            Ok(false) => all.push((name, inventory.named(name))),
+            Err(why) => all.push((name, Err(why))),
+        }
+    }
+    Ok(all)
+}
+
+fn failed(name: &str, why: &anyhow::Error) -> RecoveredVm {
+    RecoveredVm { name: name.into(), error: Some(format!("{why:#}")), ..RecoveredVm::default() }
+}
+
+/// The points of a VM that have all their disks. If the last one lacks any, that is a failure.
+fn list(standby: &Standby) -> Result<Vec<RecoveredVm>> {
+    let mut rows = Vec::new();
+    let mut incomplete = None;
+    for point in standby.points()? {
+        let row = standby.disks_of(&point, true).and_then(|disks| row_of(&point, &disks));
+        incomplete = row.as_ref().err().map(|why| failed(&standby.vm.name, why));
+        rows.extend(row);
+    }
+    Ok(rows.into_iter().chain(incomplete).collect())
+}
+
 fn recover(standby: &Standby, options: &Failover) -> Result<RecoveredVm> {
-    require!(!standby.is_promoted(), Invalid, "all its disks are promoted; nothing was done");
+    let command = power::start_command(&standby.vm.name)?;
+    require!(!standby.is_promoted()?, Invalid, "all its disks are promoted: `{command}` starts it");
     let (snapshot, disks) = standby.choose(options.point)?;
     let takeover = Takeover::of(disks, &snapshot)?;
     let mut row = match options.test {
         true => rehearsal::run(&takeover, options.force)?,
         false => takeover.run(options.force)?,
     };
-    if options.start {
+    if options.start && !row.unsent.is_empty() {
+        row.error = Some("it is not started until you have checked those disks".into());
+    } else if options.start {
         let started = power::start(row.test.as_ref().unwrap_or(&row.name));
         row.error = started.err().map(|why| format!("it is ready, but has not started: {why:#}"));
     }
@@ -239,6 +291,9 @@ fn print(row: &RecoveredVm, options: &Failover, json: bool) -> Result<()> {
     }
     if !row.lacks.is_empty() {
         errln!("{name}: it cannot start here without {}", row.lacks.join(", "));
+    }
+    for path in &row.unsent {
+        errln!("{name}: it writes {path}, which was not sent. Check that this is its own here");
     }
     row.error.iter().for_each(|why| errln!("{name}: {why}"));
     Ok(())

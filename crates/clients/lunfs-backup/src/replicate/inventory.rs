@@ -1,6 +1,6 @@
 //! The VMs that have replicas at this site, and their recovery points.
 //!
-//! Invariant: no point takes the place of a later one that lacks a disk, unless a user names it.
+//! Invariant: no point takes the place of later data, unless a user names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,117 +8,175 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_mover::points::{self, Point, VmName};
 use lunfs_mover::promotion;
 use lunfs_vm::proxmox;
 
 use super::lookup;
 
-/// A replica whose head is a recovery point of a VM, or a disk that was promoted from one.
+/// What a disk with recovery points is now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// A replica, for which its head stands.
+    Replica,
+    /// A replica with later data than its points: it was demoted, or 0.6.0 has received it last.
+    Beyond,
+    /// An ordinary disk, which was promoted from its head.
+    Promoted,
+}
+
+/// A disk that has recovery points of a VM.
+#[derive(Clone)]
 struct Member {
     disk: Disk,
+    state: State,
+    /// Its head, or with [`State::Beyond`] its last point.
     head: Point,
+    /// The greatest number of its points.
+    last: u64,
     lineage: Option<String>,
-    is_replica: bool,
 }
 
 /// A VM that has replicas here.
+#[derive(Clone)]
 pub struct Standby {
     /// Its name.
     pub vm: VmName,
-    /// The disks whose heads are points of this VM.
     members: Vec<Member>,
-    /// The disks of other VMs, which it may share.
+    /// The disks whose heads are points of other VMs.
     others: Vec<Disk>,
 }
 
-fn member_of(disk: &Disk) -> Result<Option<Member>> {
-    let Some(head) = points::at_head(disk)?.filter(|head| head.vm.is_some()) else {
-        return Ok(None);
-    };
-    let is_replica = disk.history()?.role.is_some();
-    // A disk that was demoted since has newer data than that point.
-    let is_head = || anyhow::Ok(promotion::latest(disk)?.name == head.snapshot);
-    if is_replica && !is_head()? {
-        return Ok(None);
-    }
-    Ok(Some(Member { disk: disk.clone(), head, lineage: disk.lineage()?, is_replica }))
+/// What a site has.
+pub struct Inventory {
+    /// The VMs.
+    pub vms: Vec<Standby>,
+    /// The replicas that have no point of a VM.
+    pub loose: Vec<Disk>,
+    /// The number of disks that could not be examined.
+    pub unknown: usize,
 }
 
-/// The VMs that have a recovery point below a directory, or on any mount.
-pub fn all(dir: Option<&Path>) -> Result<Vec<Standby>> {
+fn member_of(disk: &Disk) -> Result<Option<Member>> {
+    let Some(head) = points::head(disk)?.or(disk.history()?.role.map(|_| String::new())) else {
+        return Ok(None);
+    };
+    let Some(last) = points::last(disk)? else { return Ok(None) };
+    let number = last.number;
+    let (state, head) = match (points::of(disk, &head)?, disk.history()?.role) {
+        (Some(head), None) => (State::Promoted, head),
+        (None, None) => return Ok(None),
+        (Some(head), Some(_)) if promotion::latest(disk)?.name == head.snapshot => {
+            (State::Replica, head)
+        }
+        (_, Some(_)) => (State::Beyond, last),
+    };
+    let member = Member { disk: disk.clone(), state, head, last: number, lineage: disk.lineage()? };
+    Ok(Some(member).filter(|member| member.head.vm.is_some()))
+}
+
+/// Examines the disks below a directory, or those of all mounts.
+pub fn take(dir: Option<&Path>) -> Result<Inventory> {
+    let read = |disk: &Disk| Ok(Some((disk.history()?, member_of(disk)?)));
+    let examined = lookup::examine(lookup::disks_below(dir)?, read);
     let mut seen = BTreeSet::new();
     let mut members = Vec::new();
-    for (disk, member) in lookup::examine(lookup::disks_below(dir)?, member_of) {
+    let mut loose = Vec::new();
+    for (disk, (history, member)) in examined.found {
         // A volume may have several mounts.
-        if seen.insert(disk.history()?.id) {
-            members.push(member);
+        if seen.insert(history.id) {
+            loose.extend((member.is_none() && history.role.is_some()).then_some(disk));
+            members.extend(member);
         }
     }
     // This machine may also have the disks that the replicas follow.
-    let replicas = members.iter().filter(|member| member.is_replica);
+    let replicas = members.iter().filter(|member| member.state == State::Replica);
     let followed = BTreeSet::from_iter(replicas.map(|member| member.lineage.clone()));
-    members.retain(|member| member.is_replica || !followed.contains(&member.lineage));
-    let disks = Vec::from_iter(members.iter().map(|it| (it.head.vm.clone(), it.disk.clone())));
-    let mut by_vm = BTreeMap::<_, Vec<_>>::new();
-    for member in members {
-        by_vm.entry(member.head.vm.clone().unwrap_or_default()).or_default().push(member);
-    }
-    let standby = |(vm, members): (VmName, _)| {
-        let others = disks.iter().filter(|(other, _)| other.as_ref() != Some(&vm));
-        Standby { others: others.map(|(_, disk)| disk.clone()).collect(), vm, members }
+    members.retain(|member| member.state != State::Promoted || !followed.contains(&member.lineage));
+    let names = BTreeSet::from_iter(members.iter().filter_map(|member| member.head.vm.clone()));
+    let standby = |vm: VmName| {
+        let is_own = |member: &&Member| member.head.vm.as_ref() == Some(&vm);
+        let others = members.iter().filter(|member| !is_own(member));
+        let others = others.map(|member| member.disk.clone()).collect();
+        Standby { members: members.iter().filter(is_own).cloned().collect(), others, vm }
     };
-    Ok(by_vm.into_iter().map(standby).collect())
+    Ok(Inventory { vms: names.into_iter().map(standby).collect(), loose, unknown: examined.failed })
 }
 
-/// The only VM with this name, ID or UUID.
-pub fn named<'a>(all: &'a [Standby], word: &str) -> Result<&'a Standby> {
-    let by_id = word.parse().ok().map(proxmox::name_of);
-    let is_named = |Standby { vm, .. }: &&Standby| {
-        vm.name == word || by_id.as_ref() == Some(&vm.name) || vm.uuid.as_deref() == Some(word)
-    };
-    match Vec::from_iter(all.iter().filter(is_named))[..] {
-        [only] => Ok(only),
-        [] => refuse!(
-            NotFound,
-            "it has no recovery point here; `lunfs vm failover --list` shows those that have. For \
-             replicas that lunfs 0.6.0 has received last, use `lunfs disk promote`"
-        ),
-        _ => refuse!(
-            Invalid,
-            "several VMs of this name have replicas here; nothing was done: give the UUID of one, \
-             from `lunfs vm failover --list`"
-        ),
+impl Inventory {
+    /// The only VM with this name, ID or UUID.
+    pub fn named(&self, word: &str) -> Result<&Standby> {
+        let by_id = word.parse().ok().map(proxmox::name_of);
+        let is_named = |Standby { vm, .. }: &&Standby| {
+            vm.name == word || by_id.as_ref() == Some(&vm.name) || vm.uuid.as_deref() == Some(word)
+        };
+        match Vec::from_iter(self.vms.iter().filter(is_named))[..] {
+            [only] => Ok(only),
+            [] => refuse!(
+                NotFound,
+                "it has no recovery point here; `lunfs vm failover --list` shows those that have. \
+                 For replicas that lunfs 0.6.0 has received, use `lunfs disk promote`"
+            ),
+            _ => refuse!(
+                Invalid,
+                "several VMs of this name have replicas here; nothing was done: give the UUID of \
+                 one, from `lunfs vm failover --list`"
+            ),
+        }
     }
 }
 
 impl Standby {
-    fn newest(&self) -> &Point {
-        let heads = self.members.iter().map(|member| &member.head);
-        heads.max_by_key(|head| head.number).expect("a standby has a member")
+    /// The same VM as its disks are now. The other site may still be sending.
+    pub fn refreshed(&self) -> Result<Standby> {
+        let now = |old: &Member| Ok(member_of(&old.disk)?.unwrap_or_else(|| old.clone()));
+        Ok(Standby {
+            members: self.members.iter().map(now).collect::<Result<_>>()?,
+            ..self.clone()
+        })
     }
 
-    /// Whether a failover has promoted all its disks. A disk that it has lost may still have a
-    /// replica.
-    pub fn is_promoted(&self) -> bool {
-        let last = |is_replica| {
-            let members = self.members.iter().filter(|member| member.is_replica == is_replica);
-            members.map(|member| member.head.number).max()
-        };
-        last(true) < last(false)
+    fn waiting(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.state != State::Promoted)
     }
 
-    /// Its recovery points, oldest first, each with one of its disks.
-    pub fn points(&self) -> Result<Vec<(Point, Disk)>> {
+    /// The member with the last point. Of several, one with later data than that.
+    fn newest(&self) -> &Member {
+        let order = |member: &&Member| (member.head.number, member.state == State::Beyond);
+        self.members.iter().max_by_key(order).expect("a standby has a member")
+    }
+
+    /// The point to which a failover has promoted a disk. That counts for nothing once replicas
+    /// have later points than the disk knows: the VM has lost it, and has left this site again.
+    fn promoted_to(&self) -> Option<&Point> {
+        let promoted = self.members.iter().filter(|member| member.state == State::Promoted);
+        let last = promoted.max_by_key(|member| (member.last, member.head.number))?;
+        self.waiting().all(|member| member.head.number <= last.last).then_some(&last.head)
+    }
+
+    /// Whether a failover has promoted all disks of its point. Other disks may still be replicas.
+    pub fn is_promoted(&self) -> Result<bool> {
+        let Some(point) = self.promoted_to() else { return Ok(false) };
+        for member in self.waiting() {
+            if points::of(&member.disk, &point.snapshot)?.is_some_and(|own| own.id == point.id) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Its recovery points, oldest first.
+    pub fn points(&self) -> Result<Vec<Point>> {
         let mut all = BTreeMap::new();
+        let newest = self.newest().head.number;
+        // One beyond all heads may lack records.
+        let is_own = |point: &Point| point.vm.as_ref() == Some(&self.vm) && point.number <= newest;
         for Member { disk, .. } in &self.members {
             let points = points::in_order(disk)?.into_iter().filter_map(|(_, point)| point);
-            // One beyond all heads may lack records, or is of this site's own earlier streams.
-            let is_own = |point: &Point| {
-                point.vm.as_ref() == Some(&self.vm) && point.number <= self.newest().number
-            };
-            let entry = |point: Point| ((point.number, point.id.clone()), (point, disk.clone()));
-            all.extend(points.filter(is_own).map(entry));
+            all.extend(
+                points.filter(is_own).map(|point| ((point.number, point.id.clone()), point)),
+            );
         }
         Ok(all.into_values().collect())
     }
@@ -134,16 +192,8 @@ impl Standby {
                 twin.disk.shown()
             );
         }
-        let wanted = |number| {
-            let found = self.points()?.into_iter().rfind(|(point, _)| point.number == number);
-            found.map(|(point, _)| point).with_context(|| {
-                format!("it has no recovery point {number}; `lunfs vm failover --list` shows all")
-            })
-        };
-        let promoted = self.members.iter().filter(|member| !member.is_replica);
-        let point = match (promoted.map(|member| &member.head).max_by_key(|it| it.number), number) {
-            // A failover was interrupted, unless this is a disk that the VM has lost since.
-            (Some(begun), _) if self.has_replica_of(begun)? => {
+        let point = match (self.promoted_to(), number) {
+            (Some(begun), _) => {
                 require!(
                     number.is_none_or(|number| number == begun.number),
                     Invalid,
@@ -152,30 +202,41 @@ impl Standby {
                 );
                 begun.clone()
             }
-            (_, Some(number)) => wanted(number)?,
-            (_, None) => self.newest().clone(),
-        };
-        Ok((point.snapshot.clone(), self.disks_of(&point)?))
-    }
-
-    fn has_replica_of(&self, point: &Point) -> Result<bool> {
-        for member in self.members.iter().filter(|member| member.is_replica) {
-            if points::of(&member.disk, &point.snapshot)?.is_some_and(|own| own.id == point.id) {
-                return Ok(true);
+            (None, Some(number)) => {
+                let found = self.points()?.into_iter().rfind(|point| point.number == number);
+                found.with_context(|| format!("it has no recovery point {number}; see --list"))?
             }
-        }
-        Ok(false)
+            (None, None) => self.last_point()?,
+        };
+        Ok((point.snapshot.clone(), self.disks_of(&point, number.is_some())?))
     }
 
-    /// All disks of a point, in its order.
-    fn disks_of(&self, point: &Point) -> Result<Vec<Disk>> {
+    fn last_point(&self) -> Result<Point> {
+        let Member { disk, state, head, .. } = self.newest();
+        require!(
+            *state != State::Beyond,
+            Invalid,
+            "{} may have later data than its last recovery point, since it was demoted, or lunfs \
+             0.6.0 has received it; nothing was done. `lunfs disk promote` uses that data, and \
+             --point {} the point",
+            disk.shown(),
+            head.number
+        );
+        Ok(head.clone())
+    }
+
+    /// All disks of a point, in its order. Unless a user has named the point, it takes no disk that
+    /// has passed to another VM.
+    pub fn disks_of(&self, point: &Point, is_named: bool) -> Result<Vec<Disk>> {
         let mut found = BTreeMap::new();
-        let own = self.members.iter().map(|member| &member.disk);
-        for disk in own.chain(&self.others) {
+        let own = self.members.iter().map(|member| (&member.disk, true));
+        for (disk, is_own) in own.chain(self.others.iter().map(|disk| (disk, false))) {
             if found.len() == point.disks.len() {
                 break;
             }
-            if let Some(record) = points::of(disk, &point.snapshot)?.filter(|it| it.id == point.id)
+            let record = points::of(disk, &point.snapshot)?.filter(|record| record.id == point.id);
+            if let Some(record) = record
+                && (is_own || is_named || disk.xattr(SHARED_XATTR)?.is_some())
             {
                 found.insert(record.index, disk.clone());
             }
@@ -183,8 +244,8 @@ impl Standby {
         let disk_at = |(index, path)| {
             found.remove(&index).with_context(|| {
                 format!(
-                    "its recovery point {} lacks the replica {path}; nothing was done: mount that \
-                     volume, or choose an earlier point with --point",
+                    "its recovery point {} lacks the replica {path}, which is deleted, not \
+                     mounted, or of another VM by now. --point chooses another point",
                     point.number
                 )
             })

@@ -56,16 +56,27 @@ pub fn disks_below(dir: Option<&Path>) -> Result<Vec<Disk>> {
     disks.filter_map(Result::transpose).collect()
 }
 
-/// What each of these disks yields. One that cannot be examined is named, and hides no other.
-pub fn examine<T>(disks: Vec<Disk>, read: impl Fn(&Disk) -> Result<Option<T>>) -> Vec<(Disk, T)> {
-    let examined = |disk: Disk| match read(&disk) {
-        Ok(found) => found.map(|found| (disk, found)),
-        Err(why) => {
-            errln!("{} is left out: {why:#}", disk.shown());
-            None
+/// The result of [`examine`].
+pub struct Examined<T> {
+    /// The disks that have yielded something.
+    pub found: Vec<(Disk, T)>,
+    /// The number of those that could not be examined.
+    pub failed: usize,
+}
+
+/// Reads something of each disk. One that cannot be examined is named, and hides no other.
+pub fn examine<T>(disks: Vec<Disk>, read: impl Fn(&Disk) -> Result<Option<T>>) -> Examined<T> {
+    let mut all = Examined { found: Vec::new(), failed: 0 };
+    for disk in disks {
+        match read(&disk) {
+            Ok(found) => all.found.extend(found.map(|found| (disk, found))),
+            Err(why) => {
+                errln!("{} is left out: {why:#}", disk.shown());
+                all.failed += 1;
+            }
         }
-    };
-    disks.into_iter().filter_map(examined).collect()
+    }
+    all
 }
 
 /// The disk at a path, or else its unfinished first copy.
@@ -94,8 +105,11 @@ fn has_lineage(disk: &Disk, wanted: &Replica) -> Result<bool> {
     Ok(disk.lineage()?.as_ref() == Some(&wanted.lineage))
 }
 
-/// Whether a disk belongs to the wanted pair. If either has no pairing, the lineage decides.
+/// Whether a disk is another one of the wanted pair. If either has no pairing, the lineage decides.
 fn is_of_pair(disk: &Disk, wanted: &Replica) -> Result<bool> {
+    if disk.history()?.id == wanted.id {
+        return Ok(false);
+    }
     match pairs::of(disk)?.zip(wanted.claim) {
         Some((own, claim)) => Ok(own.term.pair == claim.term.pair),
         None => has_lineage(disk, wanted),
@@ -151,8 +165,8 @@ impl Lookup<'_> {
         let Some(path) = &wanted.original else { return Ok(None) };
         let Some(disk) = existing(decode(path).as_ref())? else { return Ok(None) };
         let is_usable = is_replica(&disk)? || self.request.demotes_outdated;
-        let is_other = disk.history()?.id != wanted.id && !disk.shown().ends_with(PARTIAL_SUFFIX);
-        Ok((is_usable && is_other && is_of_pair(&disk, wanted)?).then_some(disk))
+        let is_finished = !disk.shown().ends_with(PARTIAL_SUFFIX);
+        Ok((is_usable && is_finished && is_of_pair(&disk, wanted)?).then_some(disk))
     }
 
     /// The name of another disk of the pair below the directory. If that was promoted, it refuses
@@ -161,11 +175,11 @@ impl Lookup<'_> {
         let Some(claim) = wanted.claim else { return Ok(None) };
         if self.paired.is_none() {
             let pair_of = |disk: &Disk| Ok(pairs::of(disk)?.map(|pairing| pairing.term.pair));
-            self.paired = Some(examine(disks_below(Some(&self.path))?, pair_of));
+            self.paired = Some(examine(disks_below(Some(&self.path))?, pair_of).found);
         }
         let mut found = Vec::new();
         for (disk, _) in self.paired.iter().flatten().filter(|(_, pair)| *pair == claim.term.pair) {
-            if disk.history()?.id != wanted.id {
+            if is_of_pair(disk, wanted)? {
                 found.push((is_replica(disk)?, disk.shown()));
             }
         }

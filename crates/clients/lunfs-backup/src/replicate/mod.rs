@@ -5,7 +5,7 @@
 //! | `definition` | what a recovery point holds of a VM besides its disks |
 //! | `plan` | which snapshots are resumed, kept and deleted. No I/O |
 //! | `site` | the requests to the other site |
-//! | `lookup`, `serve` | finding the replicas of a request; answering it |
+//! | `lookup`, `numbering`, `serve` | the replicas of a request; the number of a point; the reply |
 //! | `sender`, `schedule` | sending one subject; the order of all subjects of a run |
 //! | `inventory` | the VMs that have replicas here, and their recovery points |
 //! | `power` | stopping and starting a VM |
@@ -15,6 +15,7 @@ mod definition;
 mod failover;
 mod inventory;
 mod lookup;
+mod numbering;
 mod plan;
 mod power;
 mod rehearsal;

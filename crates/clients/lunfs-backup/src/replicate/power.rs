@@ -14,17 +14,22 @@ fn is_under_ha(name: &str) -> Result<bool> {
     Ok(proxmox::vmid_in(name).is_none() && markers::is_marked(name)?)
 }
 
-fn order_ha(verb: &str, name: &str) -> Result<()> {
+fn order_ha(words: &[&str]) -> Result<()> {
     let mut command = Command::new("lunfs");
-    command.args(["ha", verb, "--", name]).stdin(Stdio::null()).stdout(Stdio::null());
+    command.arg("ha").args(words).stdin(Stdio::null()).stdout(Stdio::null());
     let status = command.status().context("cannot run `lunfs ha`")?;
-    require!(status.success(), Failed, "`lunfs ha {verb}` has failed");
+    require!(status.success(), Failed, "`lunfs ha {}` has failed", words[0]);
     Ok(())
+}
+
+/// Makes HA take the definition that this machine has now, whichever it has stored.
+pub fn redefine(name: &str) -> Result<()> {
+    if is_under_ha(name)? { order_ha(&["add", "--redefine", name]) } else { Ok(()) }
 }
 
 /// Starts a VM.
 pub fn start(name: &str) -> Result<()> {
-    if is_under_ha(name)? { order_ha("start", name) } else { manager_of(name).start(name) }
+    if is_under_ha(name)? { order_ha(&["start", name]) } else { manager_of(name).start(name) }
 }
 
 /// The command that does so, for people.
@@ -38,8 +43,7 @@ pub fn start_command(name: &str) -> Result<String> {
 /// Has a guest shut down, and waits for that.
 pub fn shut_down(name: &str, limit: Duration) -> Result<()> {
     let manager = manager_of(name);
-    if is_under_ha(name)? { order_ha("stop", name) } else { manager.shut_down(name) }?;
+    if is_under_ha(name)? { order_ha(&["stop", name]) } else { manager.shut_down(name, limit) }?;
     let has_stopped = || manager.is_off(name).map(|is_off| is_off.then_some(())).transpose();
-    poll(limit, has_stopped)
-        .context("its guest has not shut down in time: do that, and repeat the command")?
+    poll(limit, has_stopped).context("its guest has not shut down in time")?
 }

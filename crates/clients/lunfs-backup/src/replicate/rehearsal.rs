@@ -118,9 +118,10 @@ fn define(vm: &mut ReplicatedVm, name: &str, clones: &[Disk], snapshot: &str) ->
     let Written { path, text } = vm.write_beside(clones, "test", snapshot)?;
     let uuid = random_uuid();
     let disks = &Vec::from_iter(clones.iter().map(Disk::shown));
+    let state = path.trim_end_matches("xml");
     let text = match vmid {
         Some(_) => Config(&text).of_test(),
-        None => Xml::parse(&text)?.of_test(&TestDomain { name, uuid: &uuid, disks }),
+        None => Xml::parse(&text)?.of_test(&TestDomain { name, uuid: &uuid, disks, state }),
     };
     placement::replace(&path, text.as_bytes())?;
     let name = VmName { name: name.into(), uuid: Some(uuid) };

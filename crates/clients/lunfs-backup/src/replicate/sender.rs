@@ -30,7 +30,7 @@ use super::site::{Action, Replica, Reply, Request, Site};
 use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::manifest::Definition;
 use crate::source::Source;
-use crate::subjects::Subject;
+use crate::subjects::{Subject, machine_name};
 
 /// How subjects are sent.
 #[derive(Clone, Copy)]
@@ -113,6 +113,7 @@ impl Pairs {
             snapshot,
             vm: vm.as_ref().map(ReplicatedVm::name).transpose()?,
             definition: vm.as_ref().map(ReplicatedVm::encode).transpose()?.unwrap_or_default(),
+            machine: Some(machine_name()),
             ..NewPoint::default()
         };
         points::add(&self.source.disks, new).map(drop)

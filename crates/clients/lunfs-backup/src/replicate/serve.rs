@@ -1,7 +1,6 @@
 //! `lunfs replicate --serve`: answers one request at the site of the replicas.
 
 use std::io::{BufRead, BufReader, Read as _};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,16 +10,15 @@ use lunfs_client::failure::{ErrorKind, failure_of, require};
 use lunfs_format::xattr::ORIGINAL_XATTR;
 use lunfs_mover::eviction::Contender;
 use lunfs_mover::plan::REPLICATED;
-use lunfs_mover::points::{self, NewPoint, VmName};
+use lunfs_mover::points::{self, NewPoint};
 use lunfs_mover::receive::{self, Input, ReceiveRequest};
 use lunfs_mover::{job, pairs, promotion, snapshots};
-use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln};
 
 use super::definition::ReplicatedVm;
 use super::failover::Takeover;
 use super::site::{Action, Replica, Reply, Request, SILENCE_MAX};
-use super::{lookup, power};
+use super::{lookup, numbering, power};
 
 /// A request has a definition, UEFI variables and the state of a TPM at most.
 const REQUEST_MAX: u64 = 64 << 20;
@@ -64,7 +62,10 @@ pub fn run() -> Result<()> {
             takeover.ensure_startable()?;
             if !is_dry_run {
                 let name = takeover.run(false)?.name;
-                starts.then(|| power::start(&name)).transpose().context("it has not started")?;
+                let command = power::start_command(&name)?;
+                starts.then(|| power::start(&name)).transpose().with_context(|| {
+                    format!("this site has it now, and `{command}` tries to start it again")
+                })?;
             }
         }
     }
@@ -80,7 +81,7 @@ fn states(request: &Request, replicas: &[Disk]) -> Result<Vec<String>> {
             continue;
         }
         if request.demotes_outdated {
-            demote_if_outdated(replica, wanted)?;
+            demote_outdated(replica, wanted)?;
         }
         require!(
             replica.history()?.role.is_some(),
@@ -104,13 +105,19 @@ fn states(request: &Request, replicas: &[Disk]) -> Result<Vec<String>> {
     replicas.iter().map(|replica| Ok(receive::state(replica)?.to_string())).collect()
 }
 
-/// Demotes a disk that a failover has replaced by the sender's.
-fn demote_if_outdated(disk: &Disk, wanted: &Replica) -> Result<()> {
-    let Some(claim) = wanted.claim else { return Ok(()) };
-    if disk.history()?.role.is_some() || !pairs::next_claim(disk)?.is_outdated_by(claim) {
+/// Demotes an ordinary disk, if a failover has replaced it by the sender's, and fails otherwise.
+fn demote_outdated(disk: &Disk, wanted: &Replica) -> Result<()> {
+    if disk.history()?.role.is_some() {
         return Ok(());
     }
     let shown = disk.shown();
+    let own = pairs::next_claim(disk)?;
+    require!(
+        wanted.claim.is_some_and(|claim| own.is_outdated_by(claim)),
+        Invalid,
+        "{shown} is no replica, and may have newer data than the sender's disk; nothing was done. \
+         Choose the site whose data counts, and run `lunfs disk demote` on the disks of the other"
+    );
     let version = promotion::demote(disk).with_context(|| {
         format!("{shown} is outdated since a failover, and cannot be demoted. Stop its VM there")
     })?;
@@ -160,7 +167,7 @@ fn conclude(
     let mut new = NewPoint { snapshot, ..NewPoint::default() };
     if let Some(vm) = vm {
         let name = vm.name()?;
-        new.after = last_number_elsewhere(request, replicas, &name)?;
+        new.after = numbering::reserve(request, replicas, &name)?;
         new.lacks = vm.lacks(&vm.write_beside(replicas, "replica", snapshot)?)?;
         new.lacks.iter().for_each(|file| errln!("{} cannot start here without {file}", name.name));
         new.definition = vm.encode()?;
@@ -171,19 +178,6 @@ fn conclude(
         replica.set_xattr(ORIGINAL_XATTR, Some(disk.as_bytes()))?;
     }
     points::set_heads(replicas, snapshot).map(|()| number)
-}
-
-/// The number of the last point that a VM has on other replicas, if all its disks are new.
-fn last_number_elsewhere(request: &Request, replicas: &[Disk], vm: &VmName) -> Result<u64> {
-    for replica in replicas {
-        if points::in_order(replica)?.iter().any(|(_, point)| point.is_some()) {
-            return Ok(0);
-        }
-    }
-    let all = lookup::disks_below(Some(&PathBuf::from(decode(&request.dir))))?;
-    let heads = lookup::examine(all, points::at_head).into_iter().map(|(_, point)| point);
-    let own = heads.filter(|point| point.vm.as_ref() == Some(vm));
-    Ok(own.map(|point| point.number).max().unwrap_or(0))
 }
 
 /// The snapshots of replication beyond the last `kept`. The head counts as one of those. The one

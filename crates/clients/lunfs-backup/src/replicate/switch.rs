@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::output::{Replicated, ReplicatedSubject};
 use lunfs_cli::backup::{Selection, Switch};
@@ -18,17 +19,24 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
 use lunfs_expected::Expectations;
 use lunfs_mover::promotion;
+use lunfs_paths::resolve;
 use lunfs_rules::disk_state::Operation;
 use lunfs_terminal::out::{self, errln, outln};
-use lunfs_vm::{manager_of, proxmox};
+use lunfs_vm::{Role, manager_of, proxmox};
 
 use super::sender::{Policy, Sender, Sent};
 use super::site::Action;
 use super::{power, schedule};
+use crate::source::Source;
 use crate::subjects::{Subject, Subjects};
+use crate::vm_files;
 
 /// How long the exports of a stopped VM may take to end.
 const RELEASE_MAX: Duration = Duration::from_secs(15);
+
+/// The advice once the disks are demoted.
+const UNFINISHED: &str = "its disks here are replicas. Unless the other site has it now, run \
+                          `lunfs vm failover` there, or else here";
 
 /// Switches each VM, even if another one fails.
 pub fn run(options: &Switch, json: bool) -> Result<()> {
@@ -45,7 +53,7 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
         link: &options.link,
         kept_here: 1,
         age_max: None,
-        has_new_source: false,
+        has_new_source: options.new_source,
         is_switch: true,
         sends_only_changes: false,
     });
@@ -57,7 +65,7 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
         row.error = switched.as_ref().err().map(|why| format!("{why:#}"));
         schedule::print(&row, json);
         if let (Ok(was_running), false) = (switched, json) {
-            let state = if was_running { "runs" } else { "is ready" };
+            let state = if was_running { "runs" } else { "can be started" };
             outln!("{}: it {state} at {}, and its disks here are replicas", row.name, options.to);
         }
         rows.push(row);
@@ -85,27 +93,48 @@ impl Run<'_> {
         row: &mut ReplicatedSubject,
     ) -> Result<bool> {
         let name = &subject.name;
-        subject.source()?;
+        self.ensure_movable(&subject.source()?)?;
         let was_running = !manager_of(name).is_off(name)?;
         let mut lists = Expectations::read();
         lists.begin(std::slice::from_ref(key), Some(u64::MAX))?;
         if let Some(other) = lists.left_out(key) {
             refuse!(Busy, "host {} is replicating it; nothing was done: try again", other.host);
         }
-        let sent = self.give_up(subject, was_running, row).inspect_err(|why| {
-            lunfs_expected::warn(lists.end(key, &Err(format!("{why:#}"))));
-        })?;
-        // This site sends it to no other any more.
+        let switched = self.give_up(subject, was_running, row).and_then(|sent| {
+            let snapshot = sent.version.name;
+            let action = Action::Promote { snapshot, is_dry_run: false, starts: was_running };
+            // The other site may have promoted it all the same, so this one does not take it back.
+            self.sender.ask(&sent.pairs, action).context(UNFINISHED)
+        });
+        // Last, so that `status` shows a switch that was killed. This site sends to none any more.
         let any_target = watchlist::Subject { target: String::new(), ..key.clone() };
-        lunfs_expected::warn(lists.forget(&any_target).map(drop));
-        let snapshot = sent.version.name;
-        let action = Action::Promote { snapshot, is_dry_run: false, starts: was_running };
-        // The other site may have promoted it all the same, so this one does not take it back.
-        self.sender.ask(&sent.pairs, action).context(
-            "both sites have all its writes, and its disks here are replicas. Unless the other \
-             site has it now, run `lunfs vm failover` there",
-        )?;
-        Ok(was_running)
+        lunfs_expected::warn(match &switched {
+            Ok(_) => lists.forget(&any_target).map(drop),
+            Err(why) => lists.end(key, &Err(format!("{why:#}"))),
+        });
+        switched.map(|_| was_running)
+    }
+
+    /// Fails if this site has given a VM up already, or if a disk that it writes would stay here.
+    fn ensure_movable(&self, source: &Source) -> Result<()> {
+        for disk in &source.disks {
+            let is_replica = disk.history()?.role.is_some_and(|it| it.kind == RoleKind::Replica);
+            require!(!is_replica, Invalid, "{UNFINISHED}");
+        }
+        if self.options.without_excluded {
+            return Ok(());
+        }
+        let files = source.vm.iter().flat_map(|vm| &vm.files);
+        for drive in files.filter(|file| file.role == Role::Disk && file.is_written) {
+            require!(
+                !vm_files::is_left_out(drive)? && !resolve::disk(&drive.find()?)?.is_anchored()?,
+                Invalid,
+                "its drive {} is not replicated, and its writes would stay behind; nothing was \
+                 done. --without-excluded accepts that",
+                drive.key
+            );
+        }
+        Ok(())
     }
 
     fn send(&mut self, subject: &Subject, row: &mut ReplicatedSubject) -> Result<Sent> {
@@ -125,7 +154,10 @@ impl Run<'_> {
         let action = Action::Promote { snapshot, is_dry_run: true, starts: false };
         self.sender.ask(&first.pairs, action).context("it stays at this site")?;
         if is_running {
-            power::shut_down(name, self.options.shutdown_timeout)?;
+            power::shut_down(name, self.options.shutdown_timeout).context(
+                "it stays at this site. If it shuts down later, start it again, or repeat the \
+                 command and then start it at the other site",
+            )?;
         }
         let mut demote = || {
             for disk in &first.pairs.source.disks {

@@ -54,6 +54,7 @@ record! {
         #[unit(bytes)]
         pub transferred: u64,
         /// The path of each replica at the other site; none if that has lunfs 0.6.0.
+        #[each("an absolute path")]
         pub replicas: Vec<String>,
         /// The number of the recovery point there; null without a new one, or with lunfs 0.6.0.
         #[unit(id)]
@@ -81,9 +82,14 @@ record! {
         #[unit(ms)]
         pub as_of_ms: Option<u64>,
         /// The paths of its disks; with --test, of their clones.
+        #[each("an absolute path")]
         pub disks: Vec<String>,
         /// The files that were not sent, and without which it cannot start here.
+        #[each("a path, or a pool and a volume")]
         pub lacks: Vec<String>,
+        /// The disks that it writes and that were not sent, whatever this machine has there.
+        #[each("an absolute path")]
+        pub unsent: Vec<String>,
         /// The path of a copy of the definition that this machine has got, or null.
         pub definition: Option<String>,
         /// With --test: the name of the test VM. Otherwise null.

@@ -68,6 +68,12 @@ pub struct Switch {
     /// The other site, as for `lunfs replicate`. The first of its hosts that answers gets the VMs
     #[arg(long, value_name = "[HOST,HOST:]DIR")]
     pub to: Destination,
+    /// Leave behind the disks that replication leaves out, such as those with snapshot='no'
+    #[arg(long)]
+    pub without_excluded: bool,
+    /// As for `lunfs replicate`
+    #[arg(long, conflicts_with = "all")]
+    pub new_source: bool,
     /// How long each guest may take to shut down
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = time::parse)]
     pub shutdown_timeout: Duration,

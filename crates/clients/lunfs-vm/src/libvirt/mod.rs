@@ -34,6 +34,7 @@ mod xml;
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
@@ -263,7 +264,7 @@ impl Hypervisor for Libvirt {
         Domain::named(name).boot()
     }
 
-    fn shut_down(&self, name: &str) -> Result<()> {
+    fn shut_down(&self, name: &str, _: Duration) -> Result<()> {
         Domain::named(name).shut_down()
     }
 

@@ -4,8 +4,10 @@ use roxmltree::Node;
 
 use super::xml::{Edit, Layer, Place, Xml, child, escape};
 
-/// The devices through which a guest reaches other machines, or files of its own machine.
-const CONNECTING: [&str; 3] = ["interface", "hostdev", "filesystem"];
+/// The devices through which a guest reaches other machines, or anything of its own machine.
+const CONNECTING: [&str; 6] = ["interface", "hostdev", "filesystem", "shmem", "redirdev", "lease"];
+/// The same for the types of serial ports and their like.
+const CONNECTING_TYPES: [&str; 3] = ["tcp", "udp", "dev"];
 
 /// A domain that runs on clones, beside its original.
 pub struct TestDomain<'a> {
@@ -15,10 +17,35 @@ pub struct TestDomain<'a> {
     pub uuid: &'a str,
     /// The paths of the clones.
     pub disks: &'a [String],
+    /// Begins the paths of its own UEFI variables and TPM.
+    pub state: &'a str,
 }
 
 fn removal(node: Node<'_, '_>) -> Edit {
     (node.range(), String::new())
+}
+
+impl TestDomain<'_> {
+    /// Whether a device reaches nothing but the test's own files.
+    fn may_have(&self, device: Node<'_, '_>) -> bool {
+        let is_own =
+            |file: &str| self.disks.iter().any(|it| it == file) || file.starts_with(self.state);
+        let has_own_file =
+            |node| Layer::of(node).is_none_or(|layer| layer.file().is_some_and(is_own));
+        match device.tag_name().name() {
+            "disk" if Layer::of(device).is_some_and(|layer| !layer.is_disk()) => true,
+            "disk" => child(device, "readonly").is_some() || has_own_file(device),
+            "nvram" => has_own_file(device),
+            "tpm" => child(device, "backend").is_some_and(|backend| {
+                backend.attribute("type") == Some("emulator") && has_own_file(backend)
+            }),
+            "memory" => child(device, "source").and_then(|source| child(source, "path")).is_none(),
+            name => {
+                !CONNECTING.contains(&name)
+                    && device.attribute("type").is_none_or(|kind| !CONNECTING_TYPES.contains(&kind))
+            }
+        }
+    }
 }
 
 impl Xml<'_> {
@@ -52,14 +79,16 @@ impl Xml<'_> {
         // libvirt refuses another UUID there.
         let entries = child(domain, "sysinfo").into_iter().flat_map(|info| info.descendants());
         edits.extend(entries.filter(|entry| entry.attribute("name") == Some("uuid")).map(removal));
-        let is_connecting = |device: &Node<'_, '_>| CONNECTING.contains(&device.tag_name().name());
-        edits.extend(self.devices().filter(is_connecting).map(removal));
-        let is_foreign = |layer: &Layer<'_>| {
-            let is_clone = layer.file().is_some_and(|file| test.disks.iter().any(|it| it == file));
-            layer.is_disk() && child(layer.node, "readonly").is_none() && !is_clone
-        };
-        edits.extend(self.layers().filter(is_foreign).map(|layer| removal(layer.node)));
+        edits.extend(child(domain, "commandline").map(removal));
+        edits.extend(self.devices().filter(|device| !test.may_have(*device)).map(removal));
         self.edited(edits)
+    }
+
+    /// Its text with this generation ID, if it has one.
+    pub fn with_generation(&self, generation: u128) -> String {
+        let replaced =
+            |old: Node<'_, '_>| (old.range(), format!("<genid>{generation:032x}</genid>"));
+        self.edited(Vec::from_iter(child(self.domain(), "genid").map(replaced)))
     }
 }
 
@@ -67,25 +96,30 @@ impl Xml<'_> {
 mod tests {
     use super::*;
 
-    const DOMAIN: &str = "<domain><name>db</name><uuid>1</uuid>\
+    const DOMAIN: &str = "<domain><name>db</name><uuid>1</uuid><genid/>\
+        <os><nvram>/m/db.nvram</nvram></os>\
         <sysinfo><system><entry name='uuid'>1</entry></system></sysinfo><devices>\
         <disk><source file='/run/lunfs-disks/m/clone'/></disk>\
         <disk snapshot='no'><source file='/m/scratch'/></disk>\
         <disk device='cdrom'><source file='/run/lunfs-disks/m/gone'/></disk>\
         <disk device='cdrom'>\
         <source file='/run/lunfs-disks/m/iso' startupPolicy='mandatory'/></disk>\
-        <interface type='bridge'><source bridge='br0'/></interface><hostdev/></devices></domain>";
+        <interface type='bridge'><source bridge='br0'/></interface><hostdev/>\
+        <tpm><backend type='emulator'><source type='file' path='/m/db.test.tpm'/></backend></tpm>\
+        <serial type='tcp'/></devices></domain>";
 
     #[test]
     fn a_test_has_an_identity_of_its_own_and_reaches_only_its_clones() {
-        let test = TestDomain { name: "a&b", uuid: "2", disks: &["/m/clone".into()] };
+        let test =
+            TestDomain { name: "a&b", uuid: "2", disks: &["/m/clone".into()], state: "/m/db.test" };
         let text = Xml::parse(DOMAIN).unwrap().of_test(&test);
         let xml = Xml::parse(&text).unwrap();
         assert_eq!((xml.name(), &*xml.uuid()), (Some("a&b"), "2"));
-        for gone in ["scratch", "interface", "hostdev", "entry"] {
+        for gone in ["scratch", "interface", "hostdev", "entry", "nvram", "serial"] {
             assert!(!text.contains(gone), "{text}");
         }
-        assert!(text.contains("/m/clone") && text.contains("/m/iso"), "{text}");
+        assert!(["/m/clone", "/m/iso", ".tpm"].iter().all(|kept| text.contains(kept)), "{text}");
+        assert!(xml.with_generation(10).contains("0000a</genid>"));
     }
 
     #[test]

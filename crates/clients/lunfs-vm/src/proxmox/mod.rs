@@ -19,6 +19,7 @@ mod standby;
 use std::collections::BTreeMap;
 use std::fs::{self, TryLockError};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
@@ -323,8 +324,10 @@ impl Hypervisor for Proxmox {
         command::run(&["qm", "start", &id_of(name).to_string()]).map(drop)
     }
 
-    fn shut_down(&self, name: &str) -> Result<()> {
-        command::run(&["qm", "shutdown", &id_of(name).to_string(), "--timeout", "290"]).map(drop)
+    fn shut_down(&self, name: &str, limit: Duration) -> Result<()> {
+        let seconds = limit.as_secs().to_string();
+        let words = ["qm", "shutdown", &id_of(name).to_string(), "--timeout", &seconds];
+        command::run_within(&(limit.as_secs() + 60).to_string(), &words).map(drop)
     }
 
     fn start_command(&self, name: &str) -> String {

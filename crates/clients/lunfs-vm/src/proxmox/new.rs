@@ -84,11 +84,11 @@ pub(super) fn define(vmid: u32, new: &NewVm) -> Result<()> {
     replace(&path, &definition)
 }
 
-/// Adds a VM, or replaces its configuration. The snapshots that it has at this site stay.
+/// Adds a VM, or replaces its configuration. What only this site has stays.
 pub(super) fn install(vmid: u32, definition: &str) -> Result<()> {
     let path = config_path(vmid);
     match read(&path)? {
-        Some(old) => replace(&path, &format!("{definition}{}", Config(&old).snapshots())),
+        Some(old) => replace(&path, &Config(definition).in_place_of(Config(&old))),
         None => create(&path, definition),
     }
 }

@@ -2,8 +2,9 @@
 
 use super::config::{Config, Drive, DriveKind, entry, without_number};
 
-/// The keys of what a guest reaches other machines with, and of its start at boot.
-const CONNECTING: [&str; 5] = ["net", "hostpci", "usb", "virtiofs", "onboot"];
+/// The keys that a test lacks: it reaches nothing outside itself, and can be removed.
+const NOT_FOR_TESTS: [&str; 9] =
+    ["net", "hostpci", "usb", "parallel", "virtiofs", "args", "hookscript", "onboot", "protection"];
 /// The sections that hold no snapshot.
 const NO_SNAPSHOTS: [&str; 2] = ["[PENDING]", "[special:"];
 
@@ -25,15 +26,29 @@ impl Config<'_> {
     /// The text of a test of this VM, which has no network.
     pub fn of_test(self) -> String {
         let line_of = |line: &str| match entry(line) {
-            Some((key, _)) if CONNECTING.contains(&without_number(key)) => None,
+            Some((key, _)) if NOT_FOR_TESTS.contains(&without_number(key)) => None,
+            Some((key, to)) if without_number(key) == "serial" && to != "socket" => None,
             Some(("name", name)) => Some(format!("name: {name}-test\n")),
             _ => Some(format!("{line}\n")),
         };
         self.lines().filter_map(line_of).collect()
     }
 
+    /// Its text, with what is never sent of the configuration that it replaces: the drives that
+    /// are unused or left out, and the snapshots.
+    pub(super) fn in_place_of(self, old: Config<'_>) -> String {
+        let is_local = |line: &&str| {
+            let is_excluded = Drive::of(line).is_some_and(|it| it.kind == DriveKind::Excluded);
+            entry(line).is_some_and(|(key, _)| {
+                (is_excluded || without_number(key) == "unused") && self.value(key).is_none()
+            })
+        };
+        let lines = self.lines().chain(old.lines().filter(is_local));
+        String::from_iter(lines.map(|line| format!("{line}\n"))) + &old.snapshots()
+    }
+
     /// The sections of its snapshots, each after an empty line.
-    pub(super) fn snapshots(self) -> String {
+    fn snapshots(self) -> String {
         let mut is_wanted = false;
         let mut text = String::new();
         for line in self.0.lines().filter(|line| !line.is_empty()) {
@@ -63,6 +78,14 @@ mod tests {
             "name: db-test\nide0: none,media=cdrom\nide1: a:iso/here.iso,media=cdrom\n\
              ide2: none,media=cdrom\n"
         );
-        assert_eq!(Config(TEXT).snapshots(), "\n[one]\ncores: 1\n");
+    }
+
+    #[test]
+    fn a_return_keeps_what_was_never_sent() {
+        let local = "scsi1: a:7/x.raw,backup=0\nunused0: a:7/y.raw\n";
+        assert_eq!(
+            Config("name: new\n").in_place_of(Config(&format!("{local}{TEXT}"))),
+            format!("name: new\n{local}\n[one]\ncores: 1\n")
+        );
     }
 }

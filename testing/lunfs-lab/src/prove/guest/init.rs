@@ -41,6 +41,9 @@ pub struct Options {
     /// Seed of the record contents
     #[arg(long)]
     seed: u64,
+    /// Takes the words that UEFI adds to the kernel's command line
+    #[arg(long = "ignore", num_args = 0..)]
+    _ignored: Vec<String>,
 }
 
 /// An action of the guest.

@@ -34,7 +34,9 @@ const VARIABLES: &str = r"file=$(virsh dumpxml db | sed -n 's,.*<nvram.*>\(.*\)<
 
 fn domain(world: &World, seed: u64) -> Result<String> {
     let xml = libvirt::domain(world, &vm::boot_images(world, &[])?, "db", seed);
-    let xml = xml.replace("machine='pc'", "machine='q35'").replace(" write<", " count-boot write<");
+    let xml = xml
+        .replace("machine='pc'", "machine='q35'")
+        .replace(" write<", " count-boot write --ignore<");
     Ok(xml.replace("</os>", FIRMWARE).replace("</devices>", DEVICES))
 }
 
