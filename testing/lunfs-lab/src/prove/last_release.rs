@@ -141,6 +141,33 @@ echo quit >&"${COPROC[1]}"
 wait
 "#;
 
+/// Two sites are upgraded from `$old` to `$new`, in either order, while one replicates to the other.
+const SITES: &str = r#"
+trap '"$old" unmount --force near; "$old" unmount --force far' EXIT
+for site in near far; do
+    "$old" format --size 1G $site.img && mkdir $site && "$old" mount $site.img $site
+done
+printf '#!/bin/sh\nexec "$receiver" replicate --serve\n' >ssh && chmod +x ssh
+# Writes the pattern $4 to the disk $1, and prints the bytes that $2 then sends to $3.
+send() {
+    qemu-io --format=raw -c "write -q -P $4 0 1M" "near/$1"
+    receiver=$3 "$2" replicate "near/$1" --to "site:$PWD/far" --ssh ./ssh --json |
+        grep -Po '"transferred": *\K[0-9]+'
+}
+upgrade() {
+    "$old" disk create "near/$1" --size 64M
+    qemu-io --format=raw -c 'write -q -P 9 0 32M' "near/$1"
+    [ "$(send "$1" "$old" "$old" 1)" -ge $((32 << 20)) ]
+    for pattern in 2 3; do [ "$(send "$1" "$2" "$3" $pattern)" -le $((2 << 20)) ]; done
+    for pattern in 4 5; do [ "$(send "$1" "$new" "$new" $pattern)" -le $((2 << 20)) ]; done
+    "$new" disk promote "far/$1"
+    cmp "near/$1" "far/$1"
+}
+upgrade sender-first "$new" "$old"
+upgrade receiver-first "$old" "$new"
+[ "$(ls far)" = "$(ls near)" ]
+"#;
+
 /// The steps on one volume, with a host of `old` and one of today.
 struct Round {
     old: &'static Released,
@@ -185,6 +212,9 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let mut totals = Totals::default();
     for round in ROUNDS.iter().filter(|round| is_chosen(round.old)) {
         round.run(&today, params.seed, &mut totals).context(round.old.version)?;
+    }
+    if is_chosen(&LAST) {
+        upgrade_sites(&today).context("the upgrade of two sites")?;
     }
     if is_chosen(&V0_4) {
         upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
@@ -239,6 +269,17 @@ fn replace_daemon(old: &Released, new: &World) -> Result<()> {
     bash.envs((*old != V0_4).then_some(("back", "1")));
     bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
     shell::output(bash.current_dir(new.path(""))).map(drop)
+}
+
+/// Runs [`SITES`].
+fn upgrade_sites(today: &Path) -> Result<()> {
+    let world = World::with_binary("last-release/new", today.into())?;
+    let mut bash = shell::command("timeout", ["300", "bash", "-euxo", "pipefail", "-c", SITES]);
+    bash.env("old", LAST.program()).env("new", world.lunfs([]).get_program());
+    shell::output(bash.current_dir(world.path("")))?;
+    println!("replicas of {} go on without a full copy", LAST.version);
+    world.done();
+    Ok(())
 }
 
 /// A daemon of 0.4.0 does not note the other writers of a guest's disk, so it takes another path.

@@ -54,7 +54,7 @@ pub fn reserve(request: &Request, replicas: &[Disk], vm: &VmName) -> Result<u64>
             // Another member counts, or else the next point searches the directory.
             Ok(()) | Err(Errno::NOENT) => {}
             Err(why) => {
-                Err(why).with_context(|| format!("cannot change {}", encode(&part.path)))?
+                Err(why).with_context(|| format!("cannot change {}", encode(&part.path)))?;
             }
         }
     }
