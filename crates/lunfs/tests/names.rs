@@ -238,6 +238,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "archive % --idle 1d",
         "disk promote %",
         "replicate % --to /%",
+        "vm failover % --from %",
         "expect remove backup %",
         "job dismiss %",
         "lock --volume % a -- true",
