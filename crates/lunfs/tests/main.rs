@@ -74,6 +74,7 @@ mod trims;
 mod units;
 mod upgrades;
 mod vmfs;
+mod vms;
 mod vmware;
 mod waiting;
 mod waves;

@@ -22,16 +22,17 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 7] = [
+const STATE: [&str; 8] = [
     "/run/lunfs",
     "/run/lunfs-disks",
     "/run/lunfs-group",
     "/run/lunfs-held",
     "/run/lunfs-moved",
+    "/run/lunfs-vms",
     "/var/lib/lunfs",
     "/etc/lunfs",
 ];
-const CONFIGURATION: [&str; 2] = ["/run/mount", "/etc/pve"];
+const CONFIGURATION: [&str; 4] = ["/run/mount", "/etc/pve", "/etc/libvirt", "/run/libvirt"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.
 pub fn command(program: impl AsRef<OsStr>) -> Command {

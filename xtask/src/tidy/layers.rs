@@ -117,7 +117,7 @@ const RESTIC: Layers = &[
 ];
 
 const CLI: Layers =
-    &[&["name", "help"], &["waiting"], &["transfer", "program"], &["backup"], &["lib"]];
+    &[&["name", "help"], &["waiting", "consent"], &["transfer", "program"], &["backup"], &["lib"]];
 
 const BACKUP: Layers = &[
     &["daemons", "env_file", "manifest", "paths"],
@@ -127,11 +127,12 @@ const BACKUP: Layers = &[
     &["chunks", "catalogue", "placement"],
     &["monitor"],
     &["settings"],
-    &["new_vm"],
+    &["new_vm", "saved_vm", "power"],
     &["pin", "damage"],
     &["watch"],
     &["retention"],
     &["create", "restore", "inspect", "supply", "archive", "mend", "replicate"],
+    &["vm"],
     &["lib"],
 ];
 
@@ -139,10 +140,10 @@ const VM: Layers = &[
     &["command"],
     &["vm", "translate"],
     &["attach", "autostart"],
-    &["manager"],
+    &["manager", "setup"],
     &["libvirt", "proxmox"],
     &["managers"],
-    &["still"],
+    &["still", "census"],
     &["lib"],
 ];
 

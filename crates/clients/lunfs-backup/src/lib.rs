@@ -11,11 +11,13 @@
 //! | `chunks`, `catalogue`, `placement` | what is read; backups; new paths |
 //! | `monitor` | the findings for `status` |
 //! | `settings` | the options of all commands |
-//! | `new_vm` | a restored VM of Proxmox VE |
+//! | `new_vm`, `saved_vm` | a restored VM of Proxmox VE; a VM in the record of a snapshot |
+//! | `power` | stopping and starting a VM |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |
 //! | `retention` | removing old backups |
 //! | `create`, `restore`, `inspect`, `supply`, `archive`, `mend`, `replicate` | commands |
+//! | `vm` | `lunfs vm` |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -35,15 +37,18 @@ mod new_vm;
 mod paths;
 mod pin;
 mod placement;
+mod power;
 mod replicate;
 mod restore;
 mod retention;
+mod saved_vm;
 mod settings;
 mod source;
 mod spellings;
 mod subjects;
 mod supply;
 mod variables;
+mod vm;
 mod vm_files;
 mod watch;
 
@@ -53,7 +58,7 @@ use std::time::Duration;
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
 use lunfs_cli::backup::output::Initialised;
-use lunfs_cli::backup::{Arguments, Command};
+use lunfs_cli::backup::{Arguments, Command, Init};
 use lunfs_cli::program;
 use lunfs_client::failure::require;
 use lunfs_terminal::out;
@@ -61,6 +66,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::settings::Settings;
+use crate::variables::FILE;
 
 /// Removes this process's locks before a signal ends it: they would keep restic from pruning.
 fn handle_signals() -> Result<()> {
@@ -93,15 +99,26 @@ fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
 
 fn run(settings: &Settings, command: &Command) -> Result<()> {
     handle_signals()?;
-    if !matches!(command, Command::Init | Command::Supply(_)) {
+    if !matches!(command, Command::Init(_) | Command::Supply(_)) {
         // This machine may not have seen its pools yet. A daemon's supplier must wait for no mount.
         lunfs_pool::all()?;
     }
     match command {
-        Command::Init => {
-            let repository = settings.create()?;
-            let text =
-                format!("{} is a repository; keep its password elsewhere, too", repository.shown);
+        Command::Init(Init { save }) => {
+            let repository = if *save { settings.create_and_save()? } else { settings.create()? };
+            let text = match save {
+                true => format!(
+                    "{} is a repository. Only {FILE} has its password: keep a copy of that in a \
+                     safe place, and copy it to the other machines",
+                    repository.shown
+                ),
+                false => {
+                    format!(
+                        "{} is a repository; keep its password elsewhere, too",
+                        repository.shown
+                    )
+                }
+            };
             settings.print(&Initialised { id: repository.config.id.to_string() }, &text);
             Ok(())
         }
@@ -115,7 +132,7 @@ fn run(settings: &Settings, command: &Command) -> Result<()> {
         Command::Watch => watch::run(settings),
         Command::Archive(options) => archive::run(settings, options),
         Command::Replicate(options) => replicate::run(options, settings.options.json),
-        Command::Vm(command) => replicate::run_vm(command, settings.options.json),
+        Command::Vm(command) => vm::run(command, settings.options.json),
         Command::Supply(options) => supply::run(options),
     }
 }

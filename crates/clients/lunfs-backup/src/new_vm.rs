@@ -1,4 +1,4 @@
-//! The VM of Proxmox VE that a restore creates.
+//! The VM of Proxmox VE that a restore creates, and the name of any new VM.
 //!
 //! Invariant: the configuration names no disk that was there before, since `qm destroy` deletes
 //! all that it names.
@@ -11,11 +11,12 @@ use anyhow::{Context, Result};
 use lunfs_cli::backup::Restore;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refusal, refuse, require};
+use lunfs_ha::admin::workloads;
 use lunfs_restic::id::{Id, random};
 use lunfs_terminal::out::errln;
 use lunfs_vm::proxmox::config::{Config, VmCopy};
 use lunfs_vm::proxmox::{self, Proxmox};
-use lunfs_vm::{Claim, File, Hypervisor as _, NewVm, Role};
+use lunfs_vm::{Claim, File, Hypervisor as _, NewVm, Role, census};
 
 use crate::manifest::{CONFIG, Definition, FIREWALL, Manifest, Stored};
 use crate::placement;
@@ -170,5 +171,19 @@ impl<'a> RestoredVm<'a> {
             errln!("the VM {vmid} has the MAC addresses of {old}: keep the two off one network");
         }
         Ok(proxmox::config_path(vmid))
+    }
+}
+
+/// Fails if a VM of any machine is known to have this name, or this UUID.
+pub fn ensure_unknown(name: &str, uuid: &str) -> Result<()> {
+    let (survey, _unpublished) = census::refresh()?;
+    let mut known = survey.own;
+    known.extend(survey.others.into_iter().flat_map(|(_, other)| other.vms));
+    for xml in workloads::stored_domains()? {
+        known.push(census::of_xml(&xml)?);
+    }
+    match known.iter().find(|vm| vm.name == name || vm.uuid == uuid) {
+        Some(vm) => refuse!(Exists, "there is a VM {} already; see `lunfs vm list`", vm.name),
+        None => Ok(()),
     }
 }

@@ -7,11 +7,14 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_client::disk::Disk;
+use lunfs_api::request;
+use lunfs_client::disk::{Disk, ensure_guarded};
 use lunfs_client::failure::require;
+use lunfs_mover::traits::{self, Scope};
 use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
-use lunfs_sys::text::{decode, encode};
+use lunfs_sys::random_bytes;
+use lunfs_sys::text::{decode, encode, hex};
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::copy::{NewDisk, NewFiles};
 use lunfs_vm::libvirt::state::give_to_swtpm;
@@ -35,7 +38,11 @@ fn distinct<'p>(path: &'p Path, all: &[&Stored]) -> &'p Path {
 
 /// Creates the directories of a new disk, but only on a volume.
 pub fn prepared(path: &Path, size: u64) -> Result<Disk> {
-    let path = &series::place(path, size)?;
+    prepared_on(&series::place(path, size)?)
+}
+
+/// The same for a path whose member of a pool is chosen.
+pub fn prepared_on(path: &Path) -> Result<Disk> {
     let absolute = std::path::absolute(path)?;
     let dir = absolute.parent().unwrap_or(&absolute);
     Disk::named(&dir.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(dir).join("any"))?;
@@ -79,6 +86,30 @@ pub fn targets<'m>(
         Ok((*stored, prepared(&new, stored.size.unwrap_or(0)).with_context(advice)?))
     };
     wanted.iter().map(target).collect()
+}
+
+/// The new path of a domain's disk.
+pub fn in_place_of(old: &Stored, path: String) -> NewDisk<'_> {
+    NewDisk { named: old.named.as_deref(), stored_as: old.pooled.as_ref(), path }
+}
+
+/// Clones a snapshot with the owner and the mode of its disk. A failure leaves no clone.
+pub fn clone_disk(disk: &Disk, snapshot: &str, clone: &Disk, accepts_damage: bool) -> Result<()> {
+    if !accepts_damage {
+        ensure_guarded(&disk.mount)?;
+    }
+    let snapshot = Some(snapshot.into());
+    let path = clone.path();
+    disk.call(request::CloneDisk { source: disk.path(), snapshot, path, accepts_damage })?;
+    traits::of(disk, Scope::Other)
+        .and_then(|traits| traits::set_access(&traits, clone, Scope::Other))
+        .inspect_err(|_| drop(clone.delete()))
+}
+
+/// The UUID of a new VM.
+pub fn random_uuid() -> String {
+    let digits = hex(&random_bytes::<16>());
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-")
 }
 
 /// The files of a VM that are written beside its first disk.
@@ -132,15 +163,12 @@ impl Beside<'_> {
             give_to_swtpm(decode(&tpm).as_ref())?;
         }
         let Some(xml) = xml else { return Ok(None) };
-        let disks = self.disks.iter().map(|(old, new)| NewDisk {
-            named: old.named.as_deref(),
-            stored_as: old.pooled.as_ref(),
-            path: new.shown(),
-        });
+        let disks = self.disks.iter().map(|(old, new)| in_place_of(old, new.shown()));
         let text = xml.of_copy(&NewFiles {
             disks: disks.collect(),
             variables: has_nvram.then_some(nvram),
             tpm: has_tpm.then_some(tpm),
+            keeps_shared: false,
         });
         let path = self.path("xml");
         (self.write)(&path, text.as_bytes()).map(|()| Some(path))
@@ -188,19 +216,21 @@ pub fn generation(Id(hash): Id) -> u128 {
 }
 
 /// Gives libvirt the state of a domain's TPM, which is also in the file `copy`, unless it has one.
-pub fn install_tpm(definition: &Definition, copy: &str) -> Result<()> {
+/// Returns whether the domain would start with that state.
+pub fn install_tpm(definition: &Definition, copy: &str) -> Result<bool> {
     let xml = definition.text(DEFINITION)?.map(Xml::parse).transpose()?;
     let state = xml.and_then(|xml| xml.tpm_state()).zip(definition.files.get(TPM));
-    let Some((TpmState::Local(path), bytes)) = state else { return Ok(()) };
+    let Some((TpmState::Local(path), bytes)) = state else { return Ok(true) };
     let file = Path::new(&path);
     let has_libvirt = Path::new(TPM_STATES).with_file_name("").exists();
     if has_libvirt && !file.try_exists()? {
-        return write_local_tpm(&path, bytes);
+        return write_local_tpm(&path, bytes).map(|()| true);
     }
-    if !has_libvirt || fs::read(file)? != *bytes {
+    let is_installed = has_libvirt && fs::read(file)? == *bytes;
+    if !is_installed {
         errln!("the TPM has its state of the backup only after `install -Dm 600 {copy} {path}`");
     }
-    Ok(())
+    Ok(is_installed)
 }
 
 /// Gives libvirt the state of the TPM of a stopped domain with this text, in place of an older one.

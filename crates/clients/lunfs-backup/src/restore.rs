@@ -28,20 +28,22 @@ use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
+use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
-use lunfs_vm::{libvirt, proxmox};
+use lunfs_vm::libvirt::{self, Libvirt, Xml};
+use lunfs_vm::{Hypervisor as _, NewVm, proxmox};
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{
     Contents, DEFINITION, Definition, Layout, MANIFEST, Manifest, NVRAM, Proof, Stored, chunk_for,
     unless_lost,
 };
-use crate::new_vm::RestoredVm;
+use crate::new_vm::{RestoredVm, ensure_unknown};
 use crate::paths::if_disk;
 use crate::pin::Pins;
 use crate::placement::{self, Beside};
 use crate::settings::Settings;
-use crate::{damage, variables};
+use crate::{damage, power, variables};
 
 /// Offers the disks of a backup without copying them.
 pub fn mount(
@@ -63,6 +65,7 @@ pub fn mount(
             keep_going: false,
             vmid: None,
             storage: None,
+            register: false,
         },
         &state,
     )
@@ -121,6 +124,15 @@ fn pins<'a>(
     Ok(Pins { repository, lock, variables, rate })
 }
 
+/// The domain that `--register` adds. Fails if another VM has its name or its UUID.
+fn new_domain(vm: Option<&Definition>) -> Result<NewVm> {
+    let text = vm.map(|vm| vm.text(DEFINITION)).transpose()?.flatten();
+    let (vm, text) = vm.zip(text).context("--register needs the backup of a domain of libvirt")?;
+    let new = NewVm { name: vm.name.clone(), definition: text.into(), ..NewVm::default() };
+    Libvirt.reserve(&new)?;
+    ensure_unknown(&new.name, &Xml::parse(text)?.uuid()).map(|()| new)
+}
+
 /// A disk of the backup, and the disk that it becomes.
 struct Destination<'m> {
     stored: &'m Stored,
@@ -143,6 +155,8 @@ impl Restore<'_> {
         let manifest = manifest.map_or_else(|| self.guess(), Ok)?;
         let vm = if is_kept { self.definition(&manifest)? } else { None };
         let new_vm = RestoredVm::plan(vm.as_ref(), options, self.backup.id)?;
+        let domain = (options.register && new_vm.is_none()).then(|| new_domain(vm.as_ref()));
+        let domain = domain.transpose().context("nothing was restored")?;
         let targets = self.destinations(match &new_vm {
             Some(new_vm) => new_vm.targets(&manifest)?,
             None => placement::targets(&manifest, &options.file, options.to.as_deref())?,
@@ -163,7 +177,19 @@ impl Restore<'_> {
             self.copy_all(&targets, define)
         };
         let beside = beside.inspect_err(|_| new_vm.iter().for_each(RestoredVm::say_unfinished))?;
+        if let (Some(domain), Some(path)) = (&domain, &beside) {
+            let definition = std::fs::read_to_string(decode(path))?;
+            Libvirt.define(&NewVm { definition, ..domain.clone() }).with_context(|| {
+                format!(
+                    "its disks are complete; remove the cause, and run `{}`",
+                    libvirt::define_command(path)
+                )
+            })?;
+        }
         let next = match (&new_vm, &beside, manifest.vmid) {
+            _ if let Some(domain) = &domain => {
+                format!("next: {}", power::start_command(&domain.name)?)
+            }
             (Some(new_vm), ..) => format!("next: {}", proxmox::start_command(new_vm.vmid)),
             (_, Some(path), Some(_)) => format!("{path} is the configuration for Proxmox VE"),
             (_, Some(path), None) => format!("next: {}", libvirt::define_command(path)),
@@ -493,6 +519,8 @@ impl Restore<'_> {
         let (stem, version) = (&definition.name, &self.backup.id.to_string());
         let beside = Beside { definition, stem, disks, version, write: placement::write_new };
         let path = beside.write_all()?;
-        placement::install_tpm(definition, &beside.path("tpm")).map(|()| path)
+        let has_own_tpm = placement::install_tpm(definition, &beside.path("tpm"))?;
+        require!(has_own_tpm || !self.options.register, Exists, "do that, and repeat the command");
+        Ok(path)
     }
 }

@@ -1,5 +1,11 @@
 //! The options of all commands. No secret comes from the command line.
 
+use std::ffi::OsString;
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
@@ -7,11 +13,13 @@ use lunfs_cli::backup::Common;
 use lunfs_client::failure::require;
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
+use lunfs_sys::random_bytes;
+use lunfs_sys::text::hex;
 use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 
 use crate::monitor;
-use crate::variables::{Open, PASSWORD, REPOSITORY, Variables, is_wrong_password};
+use crate::variables::{FILE, Open, PASSWORD, REPOSITORY, Variables, is_wrong_password};
 
 /// The options of all commands, and the variables that complete them.
 pub struct Settings {
@@ -29,6 +37,39 @@ impl Settings {
     /// Creates the repository.
     pub fn create(&self) -> Result<Repository> {
         self.connect(Repository::create)
+    }
+
+    /// Writes this machine's settings with a new password, and creates the repository.
+    pub fn create_and_save(&self) -> Result<Repository> {
+        let location = self.options.repo.as_deref().context("--save needs --repo")?;
+        let is_directory = location.starts_with('/') && !location.contains(['\'', '\n']);
+        require!(
+            is_directory,
+            Invalid,
+            "--save needs the absolute path of a directory; for a server, write {FILE} yourself"
+        );
+        let is_given = |(name, _): (OsString, _)| name.as_bytes().starts_with(PASSWORD.as_bytes());
+        require!(
+            self.options.password_file.is_none() && !std::env::vars_os().any(is_given),
+            Invalid,
+            "--save makes the password itself, so give none"
+        );
+        let text =
+            format!("{REPOSITORY}='{location}'\n{PASSWORD}={}\n", hex(&random_bytes::<24>()));
+        let dir = Path::new(FILE).with_file_name("");
+        fs::create_dir_all(&dir)?;
+        let file = fs::File::options().write(true).create_new(true).mode(0o600).open(FILE);
+        let mut file = file.with_context(|| format!("cannot create {FILE}; nothing was done"))?;
+        // First: after a crash in between, no repository has a password that nobody knows.
+        file.write_all(text.as_bytes())?;
+        file.sync_all().and_then(|()| fs::File::open(dir)?.sync_all())?;
+        let has_repository = || Path::new(location).join("config").try_exists();
+        let was_there = has_repository();
+        self.create().inspect_err(|_| {
+            if matches!((was_there, has_repository()), (Ok(true), _) | (_, Ok(false))) {
+                drop(fs::remove_file(FILE));
+            }
+        })
     }
 
     /// Opens the repository, and tells `status` whether it is there.

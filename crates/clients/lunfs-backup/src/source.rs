@@ -9,7 +9,7 @@ use lunfs_client::disk::{Disk, volume_of};
 use lunfs_client::failure::require;
 use lunfs_paths::series;
 use lunfs_vm::still::{Held, Hold};
-use lunfs_vm::{File, Vm, manager_of};
+use lunfs_vm::{File, Vm, ensure_settled, manager_of};
 
 use crate::manifest::{Definition, Stored};
 use crate::paths::volume_at;
@@ -93,6 +93,7 @@ impl Source {
         let snapshot_all =
             || by_mount.values().try_for_each(|disks| snapshot_together(disks, name));
         let Some(known) = &self.vm else {
+            disks.iter().try_for_each(|disk| ensure_settled(None, disk))?;
             return snapshot_all().map(|()| Instant::default());
         };
         let hold = Hold::of(known)?;
@@ -101,6 +102,7 @@ impl Source {
             Busy,
             "its drives have just changed; repeat the command"
         );
+        disks.iter().try_for_each(|disk| ensure_settled(Some(&known.name), disk))?;
         let (definition, nvram) = vm_files::definition(&hold.vm)?;
         // Two volumes have no common instant, unless the guest stands still.
         let Held { was_frozen, stuck } = hold.during(by_mount.len() > 1, snapshot_all)?;

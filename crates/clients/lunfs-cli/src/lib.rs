@@ -14,6 +14,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod backup;
+pub mod consent;
 pub mod help;
 pub mod name;
 pub mod program;

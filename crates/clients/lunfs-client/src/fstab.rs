@@ -10,8 +10,25 @@ use lunfs_sys::text::decode;
 /// The table of this machine.
 pub const FSTAB: &str = "/etc/fstab";
 
-/// The mount points of the volumes that an fstab mounts at boot.
-pub fn points(path: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
+/// A line of an fstab.
+pub struct Entry {
+    /// Its device or image.
+    pub source: PathBuf,
+    /// Its mount point.
+    pub point: PathBuf,
+    /// It has the type of lunfs.
+    pub is_volume: bool,
+    /// It is mounted at boot.
+    pub is_automatic: bool,
+}
+
+/// A path as a field of an fstab.
+pub fn field(path: &str) -> String {
+    path.replace('\\', "\\134").replace(' ', "\\040").replace('\t', "\\011")
+}
+
+/// The lines of an fstab.
+pub fn entries(path: impl AsRef<Path>) -> Result<Vec<Entry>> {
     let path = path.as_ref();
     let fstab = match fs::read(path) {
         // It may hold passwords, and then a member of the group lunfs cannot read it.
@@ -20,21 +37,30 @@ pub fn points(path: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
         }
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    Ok(points_in(&String::from_utf8_lossy(&fstab)))
+    Ok(String::from_utf8_lossy(&fstab).lines().filter_map(entry).collect())
 }
 
-fn points_in(fstab: &str) -> Vec<PathBuf> {
-    let point = |line: &str| {
-        let mut fields = line.split_ascii_whitespace();
-        let (source, point, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        let mut options = fields.next().unwrap_or_default().split(',');
-        let is_wanted = !source.starts_with('#')
-            && matches!(kind, "lunfs" | "fuse.lunfs")
-            && !options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
-        let point = point.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\");
-        is_wanted.then(|| decode(&point).into())
+/// The mount points of the volumes that an fstab mounts at boot.
+pub fn points(path: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
+    entries(path).map(points_of)
+}
+
+fn points_of(entries: Vec<Entry>) -> Vec<PathBuf> {
+    let wanted = entries.into_iter().filter(|entry| entry.is_volume && entry.is_automatic);
+    wanted.map(|entry| entry.point).collect()
+}
+
+fn entry(line: &str) -> Option<Entry> {
+    let path = |field: &str| {
+        decode(&field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")).into()
     };
-    fstab.lines().filter_map(point).collect()
+    let mut fields = line.split_ascii_whitespace();
+    let source = fields.next().filter(|source| !source.starts_with('#')).map(path)?;
+    let point = fields.next().map(path)?;
+    let is_volume = matches!(fields.next()?, "lunfs" | "fuse.lunfs");
+    let mut options = fields.next().unwrap_or_default().split(',');
+    let is_automatic = !options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
+    Some(Entry { source, point, is_volume, is_automatic })
 }
 
 #[cfg(test)]
@@ -46,7 +72,8 @@ mod tests {
         let fstab = "/dev/sda / ext4 defaults 0 1\n# /x /old lunfs defaults\n#/x /old lunfs\n\n\
                      /x /my\\040disks lunfs _netdev,nofail 0 0\n/y\t/b\tfuse.lunfs\n\
                      /z /c lunfs ro,noauto";
-        assert_eq!(points_in(fstab), [Path::new("/my disks"), Path::new("/b")]);
+        let entries = fstab.lines().filter_map(entry).collect();
+        assert_eq!(points_of(entries), [Path::new("/my disks"), Path::new("/b")]);
     }
 
     #[test]

@@ -232,6 +232,13 @@ impl Expectations {
         first
     }
 
+    /// Removes one expectation, and none of another VM that has its name.
+    pub fn forget_exactly(&mut self, subject: &Subject) -> Result<()> {
+        let found = self.named(subject).into_iter().filter(|(_, found)| found.subject == *subject);
+        let forget = |(index, _)| (index, Change::Forget(subject.clone()));
+        self.change(&Vec::from_iter(found.map(forget)))
+    }
+
     /// Removes the expectations of this kind and name, and of this target unless that is empty.
     /// Returns them.
     pub fn forget(&mut self, subject: &Subject) -> Result<Vec<Expectation>> {

@@ -5,6 +5,7 @@ use lunfs_api::reply::{Counters, Export, Host, Overview};
 use lunfs_api::watch::Status;
 use lunfs_api::watchlist::{Expectation, Watchlist};
 use lunfs_pool::watched::Watched;
+use lunfs_rules::census::Survey;
 use lunfs_sys::HostError;
 use lunfs_sys::run::rejoin::Rejoin;
 
@@ -34,6 +35,8 @@ pub struct Local {
     pub run_free: Option<u64>,
     /// The encoded sockets of its running domains at which nothing is exported.
     pub unserved: Vec<String>,
+    /// Its VMs, and what it has last read of those of other machines.
+    pub vms: Survey,
     /// Why some of this is missing.
     pub unreadable: Vec<String>,
 }

@@ -11,6 +11,7 @@
 //! | `ha`, `pools`, `backups` | the problems of named locks and HA, of pools, and of repositories |
 //! | `expected`, `watchlist` | the problems of backups, replicas and scrubs; of jobs and chains |
 //! | `report` | all problems of each mount, and the verdict about them |
+//! | `vms` | the table of VMs |
 //!
 //! Invariants:
 //! - It does no I/O and reads no clock.
@@ -31,6 +32,7 @@ mod pools;
 mod problem;
 mod report;
 mod sources;
+mod vms;
 mod watchlist;
 
 pub use self::damage::ago;
@@ -38,3 +40,4 @@ pub use self::expected::ExpectedRow;
 pub use self::facts::{Disagreements, Facts, Local, LunPath, Machine, Observation};
 pub use self::problem::{Level, Problem, ProblemRow};
 pub use self::report::{Diagnosis, Report};
+pub use self::vms::{VmRow, VmTable};

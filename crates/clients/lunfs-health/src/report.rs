@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use lunfs_api::backup::{Code, Finding};
 use lunfs_api::watchlist::{Expectation, Routine};
+use lunfs_rules::census::Survey;
 
 use crate::diagnose::diagnose;
 use crate::expected::ExpectedRow;
@@ -33,6 +34,8 @@ pub struct Diagnosis {
     pub reports: Vec<Report>,
     /// Why there are no reports, if so.
     pub unexamined: Option<Problem>,
+    /// What is known of VMs, for [`Diagnosis::vms`].
+    pub(crate) survey: Survey,
     /// When the facts were gathered, since 1970.
     pub now_ms: u64,
 }
@@ -143,7 +146,7 @@ impl Diagnosis {
             // A check that finds nothing to check must not pass.
             let problem =
                 Level::Unknown.problem("no_mounts", "no lunfs volume is mounted", "mount one");
-            return Diagnosis { reports, unexamined: Some(problem), now_ms };
+            return Diagnosis { reports, unexamined: Some(problem), survey: local.vms, now_ms };
         };
         first.add_expected(&local.expected, now_ms);
         first.problems.extend(of_machine(&local).chain(failing_hooks));
@@ -160,13 +163,18 @@ impl Diagnosis {
         for report in &mut reports {
             report.problems.sort_by_key(|problem| Reverse(problem.level));
         }
-        Diagnosis { reports, unexamined: None, now_ms }
+        Diagnosis { reports, unexamined: None, survey: local.vms, now_ms }
     }
 
     /// That of a machine whose mounts could not be listed.
     pub fn failed(why: String, now_ms: u64) -> Diagnosis {
         let problem = Level::Unknown.problem("query_failed", why, "try again");
-        Diagnosis { reports: Vec::new(), unexamined: Some(problem), now_ms }
+        Diagnosis {
+            reports: Vec::new(),
+            unexamined: Some(problem),
+            survey: Survey::default(),
+            now_ms,
+        }
     }
 
     /// All problems, each with its mount point. That is empty if there is none.

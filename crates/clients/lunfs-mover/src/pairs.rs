@@ -85,6 +85,15 @@ pub(crate) fn follow(replica: &Disk, claim: Pairing) -> Result<()> {
     store(replica, Pairing::to_follow(claim, place_of(replica)?.volume))
 }
 
+/// Makes a locked disk follow the one that a switch has promoted in its place, as an empty stream
+/// would. Otherwise a failover to it would begin the same epoch again.
+pub fn follow_successor(disk: &Disk, claim: Pairing) -> Result<()> {
+    if disk.history()?.role.is_none() {
+        return Ok(());
+    }
+    admit(disk, claim, false).and_then(|()| follow(disk, claim))
+}
+
 /// Makes a locked replica lead the next epoch once it is promoted.
 pub(crate) fn prepare_promotion(replica: &Disk) -> Result<()> {
     of(replica)?.map_or(Ok(()), |pairing| store(replica, pairing.to_promote()))

@@ -3,6 +3,7 @@
 //! Each disk stores the record in an attribute that is named after the snapshot, and the first disk
 //! also stores the VM's definition. So a point follows its disks through renames and moves, and
 //! ends with its snapshots. The *head* of a replica names the snapshot that stands for it.
+//! A snapshot of `lunfs vm snapshot` has the same record, but its number means nothing.
 //!
 //! Invariants:
 //! - A record is written only after all its disks have the snapshot, and after the definition.
@@ -12,10 +13,12 @@ use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_api::transfer::Version;
 use lunfs_client::disk::Disk;
-use lunfs_format::xattr::{DEFINITION_XATTR, ORIGINAL_XATTR, POINT_XATTR, TOGETHER_XATTR};
+use lunfs_format::xattr::{
+    DEFINITION_XATTR, ORIGINAL_XATTR, POINT_XATTR, ROLLBACK_XATTR, TOGETHER_XATTR,
+};
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{REPLICATED, digest};
+use crate::plan::{OF_VM, REPLICATED, digest};
 
 /// The bytes of a definition in one attribute.
 const PART: usize = 32 << 10;
@@ -69,6 +72,10 @@ pub struct NewPoint<'a> {
     pub after: u64,
 }
 
+fn may_have_record(snapshot: &str) -> bool {
+    snapshot.starts_with(REPLICATED) || snapshot.starts_with(OF_VM)
+}
+
 fn record_name(snapshot: &str) -> Vec<u8> {
     [POINT_XATTR, digest(snapshot).as_bytes()].concat()
 }
@@ -79,7 +86,7 @@ fn part_name(snapshot: &str, index: usize) -> Vec<u8> {
 
 /// The record of a snapshot, if that is part of a point.
 pub fn of(disk: &Disk, snapshot: &str) -> Result<Option<Point>> {
-    if !snapshot.starts_with(REPLICATED) {
+    if !may_have_record(snapshot) {
         return Ok(None);
     }
     let stored = disk.xattr(&record_name(snapshot))?.map(|value| serde_json::from_slice(&value));
@@ -94,7 +101,10 @@ pub fn of(disk: &Disk, snapshot: &str) -> Result<Option<Point>> {
 /// The snapshots of a disk with their records: first those without one, and then the points by
 /// their numbers, whatever the clocks have said.
 pub fn in_order(disk: &Disk) -> Result<Vec<(Version, Option<Point>)>> {
-    let with_point = |version: Version| of(disk, &version.name).map(|point| (version, point));
+    let with_point = |version: Version| match version.name.starts_with(REPLICATED) {
+        true => of(disk, &version.name).map(|point| (version, point)),
+        false => Ok((version, None)),
+    };
     let mut all =
         disk.history()?.versions.into_iter().map(with_point).collect::<Result<Vec<_>>>()?;
     all.sort_by_key(|(_, point)| point.as_ref().map(|point| point.number));
@@ -115,7 +125,7 @@ pub fn id_for(disks: &[Disk], snapshot: &str) -> Result<String> {
 /// Adds a point after all others of these disks, which all have its snapshot. Returns its number.
 pub fn add(disks: &[Disk], new: NewPoint<'_>) -> Result<u64> {
     let NewPoint { snapshot, vm, lacks, machine, definition, mut after } = new;
-    assert!(snapshot.starts_with(REPLICATED), "only replication makes recovery points");
+    assert!(may_have_record(snapshot), "nothing would read the record of {snapshot}");
     for disk in disks {
         disk.version(snapshot)?;
         let others = in_order(disk)?.into_iter().filter(|(version, _)| version.name != snapshot);
@@ -141,7 +151,7 @@ pub fn add(disks: &[Disk], new: NewPoint<'_>) -> Result<u64> {
 }
 
 /// Makes the attributes of these disks durable.
-fn sync(disks: &[Disk]) -> Result<()> {
+pub fn sync(disks: &[Disk]) -> Result<()> {
     let mut on_each_mount = Vec::from_iter(disks);
     on_each_mount.dedup_by_key(|disk| disk.mount.device);
     on_each_mount.iter().try_for_each(|disk| disk.call(request::Sync).map(drop))
@@ -186,8 +196,8 @@ pub fn set_heads(disks: &[Disk], snapshot: &str) -> Result<()> {
 }
 
 /// Removes the record and the definition of a snapshot that was deleted.
-pub(crate) fn forget(disk: &Disk, snapshot: &str) -> Result<()> {
-    if !snapshot.starts_with(REPLICATED) {
+pub fn forget(disk: &Disk, snapshot: &str) -> Result<()> {
+    if !may_have_record(snapshot) {
         return Ok(());
     }
     disk.set_xattr(&record_name(snapshot), None)?;
@@ -204,6 +214,7 @@ pub(crate) fn carry(source: &Disk, target: &Disk) -> Result<()> {
         }
     }
     copy(ORIGINAL_XATTR)?;
+    copy(ROLLBACK_XATTR)?;
     copy(TOGETHER_XATTR)?;
     // Before the move commits: after a crash in between, only the old disk would have them.
     target.call(request::Sync).map(drop)

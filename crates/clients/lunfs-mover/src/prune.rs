@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use lunfs_api::reply::Snapshot;
 
-use crate::plan::{TEMPORARY, is_of_routine};
+use crate::plan::{OF_VM, TEMPORARY, is_of_routine};
 
 /// The rules of a prune. A snapshot stays if either keeps it.
 pub struct Retention {
@@ -31,7 +31,7 @@ pub fn by_age(a: &Snapshot, b: &Snapshot) -> Ordering {
 }
 
 fn is_internal(name: &str) -> bool {
-    name.starts_with(TEMPORARY) || is_of_routine(name)
+    name.starts_with(TEMPORARY) || name.starts_with(OF_VM) || is_of_routine(name)
 }
 
 impl Retention {

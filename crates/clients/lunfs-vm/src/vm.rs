@@ -1,16 +1,18 @@
 //! A VM and its files, whichever manager has it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{is_too_old, refuse, require};
+use lunfs_client::failure::{if_found, is_too_old, refuse, require};
+use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_paths::series;
+use lunfs_rules::quoted;
 use lunfs_sys::Mount;
-use lunfs_sys::text::decode;
+use lunfs_sys::text::{decode, encode};
 
 /// A domain of libvirt, or a VM of Proxmox VE.
 #[derive(Clone, Debug, Default)]
@@ -130,15 +132,47 @@ impl File {
         }
     }
 
+    /// Like [`File::find`]. `None`: it is no file of this machine.
+    fn find_if_file(&self) -> Result<Option<PathBuf>> {
+        match &self.attachment {
+            Attachment::Nbd(socket) | Attachment::VhostUser(socket) => exported_at(socket),
+            Attachment::Device(_) | Attachment::Undefined => Ok(None),
+            _ => self.find().map(Some),
+        }
+    }
+
+    /// The real path of its file, if it has one that exists.
+    pub fn existing(&self) -> Result<Option<PathBuf>> {
+        self.find_if_file()?.map_or(Ok(None), |path| existing(&path))
+    }
+
     /// Its place on a volume, on whichever member of a pool that is now. `None`: it is on none.
     pub fn on_volume(&self) -> Result<Option<Resolved>> {
-        let path = match &self.attachment {
-            Attachment::Nbd(socket) | Attachment::VhostUser(socket) => exported_at(socket)?,
-            Attachment::Device(_) | Attachment::Undefined => None,
-            _ => Some(self.find()?),
-        };
-        path.map_or(Ok(None), |path| resolve::on_volume(&series::real(&path)?))
+        self.find_if_file()?.map_or(Ok(None), |path| resolve::on_volume(&series::real(&path)?))
     }
+}
+
+/// The path of a file without links, on whichever member of a pool it is. `None`: it is missing.
+pub fn existing(path: &Path) -> Result<Option<PathBuf>> {
+    let real = match series::real(path) {
+        Err(error) if lunfs_pool::is_missing(&error) => return Ok(None),
+        real => real?,
+    };
+    if_found(real.canonicalize()).with_context(|| format!("cannot look up {}", encode(path)))
+}
+
+/// Fails if a disk is part of an unfinished rollback. `name` is that of its VM, if known.
+pub fn ensure_settled(name: Option<&str>, disk: &Disk) -> Result<()> {
+    let name = name.unwrap_or("VM");
+    let Some(snapshot) = disk.xattr(ROLLBACK_XATTR)? else { return Ok(()) };
+    refuse!(
+        Busy,
+        "{} is part of an unfinished rollback, and may not fit the other disks of its VM. \
+         Finish that with `lunfs vm snapshot rollback {} {}`",
+        disk.shown(),
+        quoted(name),
+        quoted(&String::from_utf8_lossy(&snapshot))
+    )
 }
 
 /// The disk that a daemon of this machine exports at a socket.

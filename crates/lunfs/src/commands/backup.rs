@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_cli::backup::{Archive, Common, Replicate, VmCommand};
+use lunfs_cli::backup::{Archive, Common, Replicate};
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location::shown;
 
@@ -31,16 +31,6 @@ pub struct Replication {
     _replicate: Replicate,
     /// Print JSON
     #[arg(long = "json")]
-    _json: bool,
-}
-
-/// The arguments of `lunfs vm`.
-#[derive(Args)]
-pub struct Vm {
-    #[command(subcommand)]
-    _command: VmCommand,
-    /// Print JSON
-    #[arg(long = "json", global = true)]
     _json: bool,
 }
 

@@ -60,7 +60,7 @@ pub struct Options {
     /// With --register: how libvirt attaches the disks [default: vhost-user-blk for each disk that
     /// loses nothing by it]
     #[arg(long, value_enum, value_name = "KIND", requires = "register", conflicts_with = "vmid")]
-    attachment: Option<super::libvirt::Attachment>,
+    attachment: Option<lunfs_cli::backup::Attachment>,
     /// Import below this directory of a volume or pool. Without this, the VMs are listed
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,

@@ -9,10 +9,10 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::{Args, ValueEnum};
+use clap::Args;
+use lunfs_cli::backup::Attachment;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
-use lunfs_vm::Preferred;
 use lunfs_vm::attach::socket::Start;
 use lunfs_vm::libvirt::{exports, incoming, revert, users};
 
@@ -47,26 +47,6 @@ pub struct Xml {
     undo: bool,
 }
 
-/// How a domain reaches a disk.
-#[derive(Clone, Copy, ValueEnum)]
-pub enum Attachment {
-    /// The fastest, for raw disks on virtio. libvirt's snapshots, backups and block jobs skip or
-    /// refuse such a disk
-    #[value(alias = "vhost")]
-    VhostUserBlk,
-    /// A file export, with which all of libvirt works
-    File,
-}
-
-impl From<Attachment> for Preferred {
-    fn from(attachment: Attachment) -> Preferred {
-        match attachment {
-            Attachment::VhostUserBlk => Preferred::VhostUserBlk,
-            Attachment::File => Preferred::File,
-        }
-    }
-}
-
 /// Starts or ends the exports of the domain on stdin, and its lock if it is under HA.
 pub fn hook(options: &Hook) -> Result<ExitCode> {
     let (name, operation) = (&*options.domain.to_string_lossy(), options.operation.as_str());
@@ -89,6 +69,9 @@ fn prepare(call: &Call<'_>) -> Result<()> {
     // The lock comes first, so that a refused domain touches no disk.
     domains::hook(call, launch)?;
     exports::start(call.xml, Start { user: None, is_incoming: call.is_incoming })?;
+    if !call.is_incoming {
+        exports::ensure_no_rollback(call.xml)?;
+    }
     revert::before_start(call.name, call.xml)
 }
 

@@ -39,6 +39,7 @@ mod restart;
 mod schema;
 mod scrub;
 mod send;
+mod setup;
 mod snapshot;
 mod start_waiting;
 mod status;
@@ -51,6 +52,7 @@ mod ui;
 mod unexport;
 pub mod unmount;
 mod upgrade;
+mod vm;
 mod watch_shutdown;
 
 use std::process::ExitCode;
@@ -75,6 +77,10 @@ enum Command {
     Probe(probe::Options),
     /// Create an empty volume on an image file or a block device
     Format(format::Options),
+    /// Make this machine ready for a volume: its mount at boot, libvirt or Proxmox VE, and services
+    ///
+    /// It shows its plan first, never formats, and keeps what you have changed. It can be repeated.
+    Setup(setup::Options),
     /// Mount a volume; returns when the mount is ready
     Mount(mount::Options),
     /// Unmount cleanly, or remove a dead mount
@@ -124,8 +130,8 @@ enum Command {
     Diff(diff::Options),
     /// Keep replicas of disks and VMs up to date at another site, over ssh
     Replicate(backup::Replication),
-    /// Fail VMs over to their replicas, test that, and switch them between two sites
-    Vm(backup::Vm),
+    /// List, add, snapshot, clone and delete VMs, and move them between two sites
+    Vm(vm::Options),
     /// Write snapshots to a stream, whole or as changes, for a replica at another site
     Send(send::Options),
     /// Apply the output of `lunfs send` to a replica
@@ -202,6 +208,9 @@ enum Command {
     /// Give up the volumes whose storage is gone at a shutdown; run by `lunfs-shutdown.service`
     #[command(hide = true)]
     WatchShutdown(watch_shutdown::Options),
+    /// Exchange the lists of VMs with the other machines; run by `lunfs-vms.timer`
+    #[command(hide = true)]
+    PublishVms,
     /// Write manual pages and shell completions
     #[command(hide = true)]
     Generate(generate::Options),
@@ -219,6 +228,7 @@ impl Command {
             Command::Export(options) => options.only_prints(),
             Command::Ha(options) => options.only_prints(),
             Command::Pool(options) => options.only_prints(),
+            Command::Vm(options) => options.only_prints(),
             Command::Df(_)
             | Command::Info(_)
             | Command::Hosts(_)
@@ -268,9 +278,10 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
         Command::Import(options) => import::run(&options),
-        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) | Command::Vm(_) => {
-            backup::run()
-        }
+        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) => backup::run(),
+        Command::Vm(options) => vm::run(&options),
+        Command::PublishVms => vm::publish(),
+        Command::Setup(options) => setup::run(&options),
         Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),

@@ -18,7 +18,7 @@ use lunfs_terminal::out::{self, outln};
 use crate::commands::{
     Arguments, attach, check, demo, df, diff, disk, expect, export, exports, fence, format, ha,
     hooks, hosts, import, info, inspect, job, locks, metrics, mount, pool, probe, restart, schema,
-    scrub, snapshot, status, transfer, ui, unexport, unmount,
+    scrub, setup, snapshot, status, transfer, ui, unexport, unmount, vm,
 };
 use crate::source::sharing;
 
@@ -33,7 +33,14 @@ macro_rules! by_name {
 
 /// The records that `schema.txt` may name.
 const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
+    backup::AddedVm,
     backup::Archived,
+    backup::ClonedVm,
+    backup::DeletedVm,
+    backup::RolledBack,
+    backup::TakenSnapshot,
+    backup::VmSnapshot,
+    backup::VmSnapshots,
     backup::Created,
     backup::FailedOver,
     backup::Initialised,
@@ -104,6 +111,8 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     attach::Output,
     attach::Detached,
     unmount::Output,
+    setup::Output,
+    vm::Listing,
 ];
 
 const LEGEND: &str = "\
@@ -291,6 +300,7 @@ mod tests {
         ("libvirt-hook", "hidden; libvirt takes its output for XML"),
         ("libvirt-xml", "it prints XML"),
         ("start-waiting", "hidden; its output is for the journal"),
+        ("publish-vms", "a timer runs it, and it prints nothing"),
         ("watch-shutdown", "hidden; its log is JSON"),
         ("supply", "hidden; a daemon reads its output"),
         ("service", "hidden; systemd runs it as long as its mount"),

@@ -20,7 +20,9 @@ use lunfs_api::watch::Status;
 use lunfs_api::watchlist::Routine;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
-use lunfs_health::{Diagnosis, ExpectedRow, Facts, LunPath, Problem, ProblemRow, Report, ago};
+use lunfs_health::{
+    Diagnosis, ExpectedRow, Facts, LunPath, Problem, ProblemRow, Report, VmTable, ago,
+};
 use lunfs_paths::resolve;
 use lunfs_pool::watched::Watched;
 use lunfs_sys::now_ms;
@@ -30,6 +32,9 @@ use lunfs_terminal::time;
 
 /// How long a daemon may take to answer, unless a user says otherwise.
 pub const TIMEOUT: Duration = Duration::from_secs(9);
+
+/// The VMs that are listed. More would push the problems off the screen.
+const VMS_MAX: usize = 20;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -55,6 +60,9 @@ record! {
         pub mounts: Vec<MountRow>,
         /// Why there are no mounts, if so.
         pub problems: Vec<ProblemRow>,
+        /// The VMs.
+        #[key(flatten)]
+        pub vms: VmTable,
     }
 
     /// A mount point in the output.
@@ -117,6 +125,7 @@ pub fn output(diagnosis: &Diagnosis) -> Output {
         summary: diagnosis.summary(),
         mounts: diagnosis.reports.iter().map(row).collect(),
         problems: diagnosis.unexamined.iter().map(Problem::to_row).collect(),
+        vms: diagnosis.vms(),
     }
 }
 
@@ -142,6 +151,11 @@ fn lines(diagnosis: &Diagnosis) -> Vec<String> {
     // Nagios takes what follows a bar for performance data.
     let (level, summary) = (diagnosis.level(), diagnosis.summary().replace('|', "/"));
     let mut lines = vec![format!("{}: {summary}", level.name().to_uppercase())];
+    let vms = diagnosis.vms();
+    if !vms.vms.is_empty() {
+        lines.push(String::new());
+        lines.extend(super::vm::lines(vms, diagnosis.now_ms, VMS_MAX));
+    }
     for report in &diagnosis.reports {
         lines.extend([String::new(), format!("{}: {}", report.point, report.level().name())]);
         let mut line = |title: &str, text: String| lines.push(format!("  {title:10}{text}"));

@@ -42,6 +42,18 @@ fn a_site_fails_over_and_returns_with_all_writes_of_the_second() {
     wait_until("all is well", || site.run("lunfs status").status.success());
 }
 
+/// Both sites then led the same epoch, and the return was refused.
+#[test_needs(fuse)]
+fn a_vm_returns_to_a_site_that_was_lost_right_after_a_switch() {
+    let site = Site::new("lost-at-once");
+    let sites = Sites::new(&site);
+    let switch = "lunfs vm switch vm --to far:$PWD/far";
+    sites.ok(&format!(
+        "{VM}; {switch}; put far/vm/d 0 1; rm far.libvirt/vm.on; lunfs vm failover vm --from a
+        put a/vm/d 1 1; cp a/vm/d last; {switch}; cmp last far/vm/d"
+    ));
+}
+
 #[test_needs(fuse)]
 fn a_switch_that_would_leave_writes_behind_keeps_the_vm_at_its_site() {
     let site = Site::new("behind");

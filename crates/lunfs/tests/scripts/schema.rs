@@ -28,6 +28,7 @@ const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("export list", "exports[].loop_device", "needs a loop device"),
     ("exports", "exports[].loop_device", "needs a loop device"),
     ("detach", "remaining[].", "needs a loop device"),
+    ("vm list", "vm_notes[]", "it reads the list first"),
     ("format", "unproven[]", "needs an array"),
     ("tune", "unproven[]", "needs an array"),
     ("format", "assumptions.", "needs an array"),
@@ -386,6 +387,36 @@ fn run_vm_commands(all: &mut Comparison<'_>) {
     shell("rm -r a/far a/guest bin/virsh");
 }
 
+fn run_machine_commands(all: &mut Comparison<'_>) {
+    let fixture = all.fixture;
+    let shell = |line: &str| crate::lines::ok(fixture, line);
+    shell(&format!("cp /etc/lunfs/backup.env kept.env\n{}", crate::vms::LIBVIRT));
+    shell(
+        "cp kept.env /etc/lunfs/backup.env
+        for d in guest added; do lunfs disk create a/$d --size 1M; done
+        touch a/iso; echo \"<domain><name>v</name><uuid>1</uuid><memory>1</memory><devices>
+        <disk><source file='$PWD/a/guest'/></disk></devices></domain>\" >/etc/libvirt/qemu/v.xml",
+    );
+    all.run(&["vm snapshot create v one", "vm snapshot list v"]);
+    shell(
+        "sed -i \"s,</devices>,<disk device='cdrom'>\
+            <source startupPolicy='optional' file='$PWD/a/iso'/></disk>&,\" \
+            /etc/libvirt/qemu/v.xml",
+    );
+    all.run(&["vm add v --attachment file", "backup create --domain v --monitor 1d", "vm list"]);
+    shell("mv a/.lunfs/vms/a a/.lunfs/vms/other; rm -r /run/lunfs-vms/*");
+    all.run(&["status", "vm delete v --dry-run"]);
+    shell("sed -i s,a/iso,a/added,\\;s,cdrom,disk, /etc/libvirt/qemu/v.xml");
+    all.run(&["vm snapshot rollback v one", "vm clone v w", "vm snapshot delete v one"]);
+    all.run(&["vm delete v --yes", "vm delete w --yes"]);
+    shell(&format!(
+        "rm a/added a/iso a/.lunfs/vms/*; rm /etc/libvirt/qemu.conf\n{}",
+        crate::vms::setup::SYSTEMD
+    ));
+    all.run(&["setup c.img c --dry-run"]);
+    shell("rm bin/*");
+}
+
 fn run_backup_commands(all: &mut Comparison<'_>) {
     let fixture = all.fixture;
     let shell = |line| crate::lines::ok(fixture, line);
@@ -402,6 +433,7 @@ fn run_backup_commands(all: &mut Comparison<'_>) {
          lunfs snapshot prune a/b --prefix lunfs-replica- --keep-last 0",
     );
     run_vm_commands(all);
+    run_machine_commands(all);
     all.run_job("scrub --no-wait a");
     let map = lunfs_harness::json(fixture, &["disk", "map", "a/b"]);
     overwrite_block(fixture, map["map"][0]["offset"].as_u64().unwrap() / 4096);

@@ -4,6 +4,7 @@
 //! | module | decides |
 //! |---|---|
 //! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
+//! | [`census`] | nothing: what machines tell each other of their VMs |
 //! | [`loop_client`] | which process IDs stand for loop devices |
 //! | `names` | which names all versions accept, and how they are quoted |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
@@ -18,6 +19,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod census;
 pub mod disk_state;
 pub mod file_move;
 pub mod ha;

@@ -141,7 +141,7 @@ echo quit >&"${COPROC[1]}"
 wait
 "#;
 
-/// Two sites are upgraded from `$old` to `$new`, in either order, while one replicates to the other.
+/// Two sites with replicas are upgraded from `$old` to `$new`, in either order.
 const SITES: &str = r#"
 trap '"$old" unmount --force near; "$old" unmount --force far' EXIT
 for site in near far; do

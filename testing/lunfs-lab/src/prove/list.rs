@@ -289,6 +289,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: package::tutorial::run,
     },
     Scenario {
+        name: "first-cluster",
+        about: "the manual's ten commands lead to a VM that is backed up and survives its machine",
+        plan: Plan::takes(5),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse],
+        run: package::first_cluster::run,
+    },
+    Scenario {
         name: "last-release",
         about: "hosts of the last releases and of today share a volume, its guests and commands",
         plan: Plan::takes(8),
@@ -388,6 +395,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: ha::sites::run,
     },
     Scenario {
+        name: "vm-state",
+        about: "a UEFI guest finds the right TPM after `vm add`, a rollback and a clone",
+        plan: Plan::takes(5),
+        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
+        run: ha::state::run,
+    },
+    Scenario {
         name: "recipes",
         about: "the manual's recipes for LUKS, limits and a shared directory work under libvirt",
         plan: Plan::takes(2),
@@ -410,7 +424,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "vm-kinds",
-        about: "each kind of VM is imported twice, fails over, is restored and is drained",
+        about: "each kind of VM is imported twice, fails over, is restored, drained and cloned",
         plan: Plan::takes(4),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
         run: vmware::kinds::run,

@@ -89,7 +89,11 @@ const SECTIONS: &[(&str, &str, &str)] = &[
     ("disks.md", "## Commands", DISK_SETUP),
     ("vms.md", "## Exports", EXPORT_SETUP),
     ("reference/scripts.md", "## With other backup programs", ""),
-    ("backup.md", "## A nightly backup", "export RESTIC_REPOSITORY=vms RESTIC_PASSWORD=manual\n"),
+    (
+        "backup.md",
+        "## A nightly backup",
+        "export RESTIC_REPOSITORY=vms RESTIC_PASSWORD=manual\nlunfs backup init\n",
+    ),
     ("backup.md", "## By hand", DIRECTORY_SETUP),
     ("disks.md", "## Directories of disks", "mkdir /mnt/ds1/pool\n"),
     ("disks.md", "## Nightly snapshots", ""),
@@ -140,7 +144,9 @@ fn indented<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 /// Whether `line` is a lunfs command without external dependencies.
 fn is_lunfs(line: &str) -> bool {
     line.starts_with("lunfs ")
-        && !["https://", "nbd+unix://", "| jq", "--domain"].iter().any(|it| line.contains(it))
+        && !["https://", "nbd+unix://", "| jq", "--domain", "--save"]
+            .iter()
+            .any(|it| line.contains(it))
 }
 
 /// Setup that the disk examples assume.

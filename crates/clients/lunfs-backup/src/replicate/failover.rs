@@ -25,11 +25,11 @@ use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::time::duration;
 use lunfs_vm::{manager_of, proxmox};
 
-use super::definition::ReplicatedVm;
 use super::inventory::{self, Inventory, Standby};
-use super::{power, rehearsal};
+use super::rehearsal;
 use crate::manifest::{Definition, FIREWALL};
-use crate::placement;
+use crate::saved_vm::SavedVm;
+use crate::{placement, power};
 
 /// A recovery point of a VM, with all its disks.
 pub struct Takeover {
@@ -38,7 +38,7 @@ pub struct Takeover {
     /// Its disks, in the order of that.
     pub disks: Vec<Disk>,
     /// Its VM.
-    pub vm: ReplicatedVm,
+    pub vm: SavedVm,
     name: VmName,
 }
 
@@ -93,7 +93,7 @@ impl Takeover {
                 disk.shown()
             );
         }
-        let vm = ReplicatedVm::of_point(first, snapshot)?.context("its point has no definition")?;
+        let vm = SavedVm::of_point(first, snapshot)?.context("its point has no definition")?;
         Ok(Takeover { name: vm.name()?, point, disks, vm })
     }
 

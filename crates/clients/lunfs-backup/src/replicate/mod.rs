@@ -2,31 +2,27 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `definition` | what a recovery point holds of a VM besides its disks |
 //! | `plan` | which snapshots are resumed, kept and deleted. No I/O |
 //! | `site` | the requests to the other site |
 //! | `lookup`, `numbering`, `serve` | the replicas of a request; the number of a point; the reply |
 //! | `sender`, `schedule` | sending one subject; the order of all subjects of a run |
 //! | `inventory` | the VMs that have replicas here, and their recovery points |
-//! | `power` | stopping and starting a VM |
 //! | `failover`, `rehearsal`, `switch` | taking a VM over; a test of that; handing a VM over |
 
-mod definition;
-mod failover;
+pub mod failover;
 mod inventory;
 mod lookup;
 mod numbering;
 mod plan;
-mod power;
 mod rehearsal;
 mod schedule;
 mod sender;
 mod serve;
 mod site;
-mod switch;
+pub mod switch;
 
 use anyhow::Result;
-use lunfs_cli::backup::{Replicate, VmCommand};
+use lunfs_cli::backup::Replicate;
 use lunfs_client::disk::Disk;
 use lunfs_mover::plan::REPLICATED;
 use lunfs_mover::snapshots::{self, Leaving, Mode};
@@ -35,14 +31,6 @@ use lunfs_terminal::out::errln;
 /// Runs `lunfs replicate`.
 pub fn run(options: &Replicate, json: bool) -> Result<()> {
     options.to.as_ref().map_or_else(serve::run, |to| schedule::run(options, to, json))
-}
-
-/// Runs a subcommand of `lunfs vm`.
-pub fn run_vm(command: &VmCommand, json: bool) -> Result<()> {
-    match command {
-        VmCommand::Failover(options) => failover::run(options, json),
-        VmCommand::Switch(options) => switch::run(options, json),
-    }
 }
 
 /// Deletes snapshots of replication. A failure is a warning, and the next run tries again: one may

@@ -6,24 +6,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_api::request;
 use lunfs_cli::backup::output::RecoveredVm;
-use lunfs_client::disk::{Disk, ensure_guarded};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_mover::points::VmName;
-use lunfs_mover::traits::{self, Scope};
 use lunfs_paths::resolve;
 use lunfs_rules::quoted;
-use lunfs_sys::random_bytes;
-use lunfs_sys::text::{decode, hex};
-use lunfs_vm::libvirt::{TestDomain, Xml};
+use lunfs_sys::text::decode;
+use lunfs_vm::libvirt::{ClonedDomain, Xml};
 use lunfs_vm::proxmox::config::Config;
 use lunfs_vm::{Claim, manager_of, proxmox};
 
-use super::definition::{ReplicatedVm, Written};
 use super::failover::{Takeover, install};
 use super::lookup::with_suffix;
 use crate::placement;
+use crate::saved_vm::{SavedVm, Written};
 
 /// The IDs that tests get in Proxmox VE, far from those that a failover will need.
 const VMIDS: std::ops::Range<u32> = 990_000..1_000_000;
@@ -65,11 +62,6 @@ fn clone_name(disk: &Disk, index: usize, vmid: Option<u32>) -> Result<Disk> {
     Ok(clone)
 }
 
-fn random_uuid() -> String {
-    let digits = hex(&random_bytes::<16>());
-    [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-")
-}
-
 /// Adds the test VM.
 pub fn run(takeover: &Takeover, accepts_damage: bool) -> Result<RecoveredVm> {
     let Takeover { disks, point, .. } = takeover;
@@ -87,14 +79,8 @@ pub fn run(takeover: &Takeover, accepts_damage: bool) -> Result<RecoveredVm> {
     let mut created = Vec::new();
     let mut add = || {
         for (disk, clone) in disks.iter().zip(&clones) {
-            if !accepts_damage {
-                ensure_guarded(&disk.mount)?;
-            }
-            let snapshot = Some(point.snapshot.clone());
-            let path = clone.path();
-            disk.call(request::CloneDisk { source: disk.path(), snapshot, path, accepts_damage })?;
+            placement::clone_disk(disk, &point.snapshot, clone, accepts_damage)?;
             created.push(clone);
-            traits::set_access(&traits::of(disk, Scope::Other)?, clone, Scope::Other)?;
             // The guest may find its disks by their serials.
             clone.set_identity(Some(disk.serial()?), disk.is_raw()?)?;
         }
@@ -110,18 +96,22 @@ pub fn run(takeover: &Takeover, accepts_damage: bool) -> Result<RecoveredVm> {
     })
 }
 
-fn define(vm: &mut ReplicatedVm, name: &str, clones: &[Disk], snapshot: &str) -> Result<Written> {
+fn define(vm: &mut SavedVm, name: &str, clones: &[Disk], snapshot: &str) -> Result<Written> {
     let vmid = vm.definition.vmid;
     if let Some(vmid) = vmid {
         vm.definition.name = vmid.to_string();
     }
     let Written { path, text } = vm.write_beside(clones, "test", snapshot)?;
-    let uuid = random_uuid();
-    let disks = &Vec::from_iter(clones.iter().map(Disk::shown));
-    let state = path.trim_end_matches("xml");
+    let uuid = placement::random_uuid();
+    let state = ["nvram", "tpm"].map(|end| format!("{}{end}", path.trim_end_matches("xml")));
+    let files = &Vec::from_iter(clones.iter().map(Disk::shown).chain(state));
     let text = match vmid {
         Some(_) => Config(&text).of_test(),
-        None => Xml::parse(&text)?.of_test(&TestDomain { name, uuid: &uuid, disks, state }),
+        None => {
+            let test = ClonedDomain { name, uuid: &uuid, files, is_isolated: true };
+            let (text, _lacking) = Xml::parse(&text)?.of_clone(&test);
+            text
+        }
     };
     placement::replace(&path, text.as_bytes())?;
     let name = VmName { name: name.into(), uuid: Some(uuid) };

@@ -23,12 +23,12 @@ use lunfs_rules::disk_state::Operation;
 use lunfs_terminal::out::errln;
 use lunfs_terminal::time;
 
-use super::definition::ReplicatedVm;
 use super::delete_old;
 use super::plan::{self, Arrived, Snapshots};
 use super::site::{Action, Replica, Reply, Request, Site};
 use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::manifest::Definition;
+use crate::saved_vm::SavedVm;
 use crate::source::Source;
 use crate::subjects::{Subject, machine_name};
 
@@ -107,12 +107,12 @@ impl Pairs {
 
     /// Records a new snapshot here, for its order and for a later run that has to finish it.
     fn record(&self, snapshot: &str, definition: Option<Definition>) -> Result<()> {
-        let vm = definition
-            .map(|definition| ReplicatedVm { definition, disks: self.source.names.clone() });
+        let vm =
+            definition.map(|definition| SavedVm { definition, disks: self.source.names.clone() });
         let new = NewPoint {
             snapshot,
-            vm: vm.as_ref().map(ReplicatedVm::name).transpose()?,
-            definition: vm.as_ref().map(ReplicatedVm::encode).transpose()?.unwrap_or_default(),
+            vm: vm.as_ref().map(SavedVm::name).transpose()?,
+            definition: vm.as_ref().map(SavedVm::encode).transpose()?.unwrap_or_default(),
             machine: Some(machine_name()),
             ..NewPoint::default()
         };
@@ -304,7 +304,7 @@ impl<'a> Sender<'a> {
 
     /// Returns the number of the new recovery point, unless the other site is of 0.6.0.
     fn conclude(&mut self, pairs: &Pairs, snapshot: &str) -> Result<Option<u64>> {
-        let vm = ReplicatedVm::of_point(&pairs.source.disks[0], snapshot)?;
+        let vm = SavedVm::of_point(&pairs.source.disks[0], snapshot)?;
         let kept = self.policy.link.keep.into();
         Ok(self.ask(pairs, Action::Conclude { snapshot: snapshot.into(), kept, vm })?.point)
     }

@@ -15,10 +15,11 @@ use lunfs_mover::receive::{self, Input, ReceiveRequest};
 use lunfs_mover::{job, pairs, promotion, snapshots};
 use lunfs_terminal::out::{self, errln};
 
-use super::definition::ReplicatedVm;
 use super::failover::Takeover;
 use super::site::{Action, Replica, Reply, Request, SILENCE_MAX};
-use super::{lookup, numbering, power};
+use super::{lookup, numbering};
+use crate::power;
+use crate::saved_vm::SavedVm;
 
 /// A request has a definition, UEFI variables and the state of a TPM at most.
 const REQUEST_MAX: u64 = 64 << 20;
@@ -62,6 +63,8 @@ pub fn run() -> Result<()> {
             takeover.ensure_startable()?;
             if !is_dry_run {
                 let name = takeover.run(false)?.name;
+                // The promotion stands without them.
+                reply.claims = takeover.disks.iter().map(|disk| pairs::claim(disk).ok()?).collect();
                 let command = power::start_command(&name)?;
                 starts.then(|| power::start(&name)).transpose().with_context(|| {
                     format!("this site has it now, and `{command}` tries to start it again")
@@ -159,7 +162,7 @@ fn conclude(
     request: &Request,
     replicas: &[Disk],
     snapshot: &str,
-    vm: Option<&ReplicatedVm>,
+    vm: Option<&SavedVm>,
 ) -> Result<u64> {
     require!(snapshot.starts_with(REPLICATED), Invalid, "{snapshot} is no snapshot of replication");
     ensure_followed(request, replicas)?;

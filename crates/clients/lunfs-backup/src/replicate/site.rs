@@ -17,8 +17,8 @@ use lunfs_terminal::out::errln;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::definition::ReplicatedVm;
 use crate::env_file;
+use crate::saved_vm::SavedVm;
 
 /// Without these, ssh asks for a password, and waits for hours for a dead peer.
 const SSH_OPTIONS: [&str; 4] =
@@ -93,7 +93,7 @@ pub enum Action {
         /// The snapshots that stay.
         kept: usize,
         /// Their VM.
-        vm: Option<ReplicatedVm>,
+        vm: Option<SavedVm>,
     },
     /// Take their VM over. A site of 0.6.0 refuses this.
     Promote {
@@ -118,6 +118,8 @@ pub struct Reply {
     pub paths: Vec<String>,
     /// The answer to [`Action::Conclude`]: the number of the recovery point.
     pub point: Option<u64>,
+    /// The answer to [`Action::Promote`]: the pairing of each promoted disk, if that is known.
+    pub claims: Vec<Option<Pairing>>,
 }
 
 /// The input of a request's process.

@@ -15,18 +15,22 @@ use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{self, Routine};
 use lunfs_cli::backup::output::{Replicated, ReplicatedSubject};
 use lunfs_cli::backup::{Selection, Switch};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
 use lunfs_expected::Expectations;
-use lunfs_mover::promotion;
+use lunfs_mover::eviction::Contender;
+use lunfs_mover::{pairs, promotion};
 use lunfs_paths::resolve;
 use lunfs_rules::disk_state::Operation;
+use lunfs_rules::pairing::Pairing;
 use lunfs_terminal::out::{self, errln, outln};
 use lunfs_vm::{Role, manager_of, proxmox};
 
+use super::schedule;
 use super::sender::{Policy, Sender, Sent};
 use super::site::Action;
-use super::{power, schedule};
+use crate::power;
 use crate::source::Source;
 use crate::subjects::{Subject, Subjects};
 use crate::vm_files;
@@ -79,6 +83,16 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
     Ok(())
 }
 
+/// Tells the demoted disks who leads now. The next stream does that too, so a failure is a warning.
+fn follow_successors(disks: &[Disk], claims: &[Option<Pairing>]) {
+    let follow = |(disk, claim): (&Disk, &Option<Pairing>)| {
+        claim.map_or(Ok(()), |claim| pairs::follow_successor(disk, claim))
+    };
+    let followed =
+        Contender::Stream.holding(disks, || disks.iter().zip(claims).try_for_each(follow));
+    followed.unwrap_or_else(|why| errln!("warning: {why:#}"));
+}
+
 struct Run<'a> {
     options: &'a Switch,
     sender: Sender<'a>,
@@ -104,15 +118,17 @@ impl Run<'_> {
             let snapshot = sent.version.name;
             let action = Action::Promote { snapshot, is_dry_run: false, starts: was_running };
             // The other site may have promoted it all the same, so this one does not take it back.
-            self.sender.ask(&sent.pairs, action).context(UNFINISHED)
+            let reply = self.sender.ask(&sent.pairs, action).context(UNFINISHED)?;
+            follow_successors(&sent.pairs.source.disks, &reply.claims);
+            Ok(())
         });
         // Last, so that `status` shows a switch that was killed. This site sends to none any more.
         let any_target = watchlist::Subject { target: String::new(), ..key.clone() };
         lunfs_expected::warn(match &switched {
-            Ok(_) => lists.forget(&any_target).map(drop),
+            Ok(()) => lists.forget(&any_target).map(drop),
             Err(why) => lists.end(key, &Err(format!("{why:#}"))),
         });
-        switched.map(|_| was_running)
+        switched.map(|()| was_running)
     }
 
     /// Fails if this site has given a VM up already, or if a disk that it writes would stay here.

@@ -17,7 +17,9 @@ use lunfs_terminal::size::Size;
 use lunfs_terminal::time;
 
 pub use self::replicate::{Destination, Link, Replicate};
-pub use self::vm::{Failover, Switch, VmCommand};
+pub use self::vm::{
+    Add, Attachment, CloneVm, DeleteVm, Failover, NamedSnapshot, SnapshotCommand, Switch, VmCommand,
+};
 use crate::name::DiskAt;
 use crate::transfer::Rate;
 use crate::waiting::Waiting;
@@ -43,7 +45,7 @@ pub struct Arguments {
 #[derive(Subcommand)]
 pub enum Command {
     /// Create a repository
-    Init,
+    Init(Init),
     /// Back up disks, or VMs of libvirt or Proxmox VE, also while they run
     Create(Create),
     /// List the backups
@@ -68,7 +70,7 @@ pub enum Command {
     /// Keep replicas of disks and VMs up to date at another site, over ssh
     #[command(hide = true)]
     Replicate(Replicate),
-    /// Move VMs between two sites
+    /// Work on whole VMs
     #[command(hide = true, subcommand)]
     Vm(VmCommand),
     /// Read a backup as the source of a disk; started by a daemon
@@ -97,6 +99,15 @@ pub struct Common {
     /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
+}
+
+/// The arguments of `init`.
+#[derive(Args)]
+pub struct Init {
+    /// Make a random password, and write it to a new /etc/lunfs/backup.env with the directory that
+    /// --repo names
+    #[arg(long)]
+    pub save: bool,
 }
 
 /// The disks and VMs of a run.
@@ -190,6 +201,9 @@ pub struct Restore {
     /// The storage for the disks of that VM [default: their old ones]
     #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "file"])]
     pub storage: Option<String>,
+    /// Add the domain to this machine's libvirt, as `lunfs vm add` would leave it
+    #[arg(long, conflicts_with_all = ["file", "vmid", "storage", "keep_going"])]
+    pub register: bool,
     #[command(flatten)]
     pub rate: Rate,
     #[command(flatten)]

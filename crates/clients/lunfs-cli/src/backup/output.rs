@@ -2,6 +2,7 @@
 
 use lunfs_api::backup::Finding;
 use lunfs_api::record;
+use lunfs_api::watchlist::Subject;
 
 record! {
     /// The output of `init`.
@@ -59,6 +60,102 @@ record! {
         /// The number of the recovery point there; null without a new one, or with lunfs 0.6.0.
         #[unit(id)]
         pub point: Option<u64>,
+    }
+
+    /// The output of `vm add`.
+    pub struct AddedVm {
+        /// The name of the domain.
+        pub name: String,
+        /// How it reaches its disks on volumes.
+        #[each("`vhost-user-blk`, `file`, `nbd` or `mount`")]
+        pub attachments: Vec<String>,
+        /// It runs, and has those only from its next start on.
+        pub needs_restart: bool,
+        /// It is under HA.
+        pub ha: bool,
+        /// What an administrator should still change.
+        #[each("a remark, for people")]
+        pub attention: Vec<String>,
+    }
+
+    /// A snapshot of a VM.
+    pub struct VmSnapshot {
+        /// The name of the domain.
+        pub vm: String,
+        /// Its name. That of the snapshot on each disk has `lunfs-vm-` in front.
+        pub name: String,
+        /// When it was taken, since 1970.
+        #[unit(ms)]
+        pub created_ms: u64,
+        /// Its disks.
+        #[each("an absolute path")]
+        pub disks: Vec<String>,
+        /// Why it can only be deleted, or null.
+        pub defect: Option<String>,
+    }
+
+    /// The output of `vm snapshot create`.
+    pub struct TakenSnapshot {
+        /// The snapshot.
+        #[key(flatten)]
+        pub snapshot: VmSnapshot,
+        /// The guest's file systems were frozen.
+        pub frozen: bool,
+    }
+
+    /// The output of `vm snapshot rollback`.
+    pub struct RolledBack {
+        /// The snapshot.
+        #[key(flatten)]
+        pub snapshot: VmSnapshot,
+        /// The disks that the VM has lost, and that stay on their volumes.
+        #[each("an absolute path")]
+        pub detached: Vec<String>,
+    }
+
+    /// The output of `vm snapshot list`.
+    pub struct VmSnapshots {
+        /// The oldest first.
+        pub snapshots: Vec<VmSnapshot>,
+    }
+
+    /// The output of `vm clone`.
+    pub struct ClonedVm {
+        /// The name of the new domain.
+        pub name: String,
+        /// Its UUID.
+        pub uuid: String,
+        /// Its disks.
+        #[each("an absolute path")]
+        pub disks: Vec<String>,
+    }
+
+    /// The output of `vm delete`.
+    pub struct DeletedVm {
+        /// The name of the domain.
+        pub name: String,
+        /// False in a dry run.
+        pub deleted: bool,
+        /// The disks, UEFI variables and TPM that go with it.
+        #[each("an absolute path")]
+        pub files: Vec<String>,
+        /// It has an entry in HA, which goes too.
+        pub ha: bool,
+        /// The expectations that go too.
+        pub expected: Vec<Subject>,
+        /// Its files that stay.
+        pub kept: Vec<KeptFile>,
+        /// The other machines that keep a definition of it.
+        #[each("the name of a host")]
+        pub machines: Vec<String>,
+    }
+
+    /// A file of a deleted VM that stays.
+    pub struct KeptFile {
+        /// Its path.
+        pub path: String,
+        /// Why, for people.
+        pub why: String,
     }
 
     /// The output of `vm failover`.

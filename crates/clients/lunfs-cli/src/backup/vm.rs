@@ -1,17 +1,38 @@
-//! The arguments of `lunfs vm failover` and `lunfs vm switch`.
+//! The arguments of `lunfs vm`, except its list.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use lunfs_terminal::time;
+use lunfs_vm::Preferred;
 
 use super::Destination;
 use super::replicate::Link;
+use crate::consent::Consent;
 
 /// A subcommand of `lunfs vm`.
 #[derive(Subcommand)]
 pub enum VmCommand {
+    /// Give a domain of libvirt exports, and put its UEFI variables and TPM on the volume
+    ///
+    /// Its disks must be on a volume. Run this on the machine where it has last run. A domain that
+    /// runs gets the exports at its next start, and its state moves only while it is shut off.
+    Add(Add),
+    /// Create, list, roll back and delete the snapshots of a whole VM
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
+    /// Make a new VM from a template, any other VM, or a snapshot of one
+    ///
+    /// Its disks are clones, which take no time and no space. It gets a new UUID, new MAC
+    /// addresses and a new TPM.
+    Clone(CloneVm),
+    /// Delete a stopped VM with its disks, its entry in HA and its expectations
+    ///
+    /// Its backups, its replicas, its media and the disks that another VM uses stay. All that is
+    /// listed first.
+    #[command(visible_alias = "rm")]
+    Delete(DeleteVm),
     /// Take VMs over from their replicas at this site, after the loss of the other one
     ///
     /// It promotes the disks of each VM to its last recovery point, and gives this machine its
@@ -24,6 +45,110 @@ pub enum VmCommand {
     /// starts it at the other site. Disks that a failover has left outdated there become replicas
     /// first, and keep their last state in a snapshot demoted-*.
     Switch(Switch),
+}
+
+/// How a domain reaches a disk.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Attachment {
+    /// The fastest, for raw disks on virtio. libvirt's snapshots, backups and block jobs skip or
+    /// refuse such a disk
+    #[value(alias = "vhost")]
+    VhostUserBlk,
+    /// A file export, with which all of libvirt works
+    File,
+}
+
+impl From<Attachment> for Preferred {
+    fn from(attachment: Attachment) -> Preferred {
+        match attachment {
+            Attachment::VhostUserBlk => Preferred::VhostUserBlk,
+            Attachment::File => Preferred::File,
+        }
+    }
+}
+
+/// The arguments of `vm add`.
+#[derive(Args)]
+pub struct Add {
+    /// The name of the domain
+    pub vm: String,
+    /// How it reaches its disks [default: vhost-user-blk for each disk that loses nothing by it]
+    #[arg(long, value_enum, value_name = "KIND")]
+    pub attachment: Option<Attachment>,
+    /// Also put it under HA. If it is shut off, it stays so until `lunfs ha start`
+    #[arg(long)]
+    pub ha: bool,
+    /// Take the UEFI variables and the TPM of this machine, although others may have their own
+    #[arg(long)]
+    pub last_ran_here: bool,
+}
+
+/// A subcommand of `lunfs vm snapshot`.
+#[derive(Subcommand)]
+pub enum SnapshotCommand {
+    /// Snapshot all disks of a VM at one instant, with its definition, UEFI variables and TPM
+    ///
+    /// The VM keeps running, and a guest with an agent is frozen meanwhile. Its memory is not
+    /// saved.
+    Create(NamedSnapshot),
+    /// List the snapshots of a VM, oldest first
+    #[command(visible_alias = "ls")]
+    List {
+        /// The name of the domain
+        vm: String,
+    },
+    /// Roll a stopped VM back. Changes since then are lost; later snapshots remain
+    Rollback(NamedSnapshot),
+    /// Delete a snapshot; its clones remain
+    #[command(visible_alias = "rm")]
+    Delete {
+        #[command(flatten)]
+        named: NamedSnapshot,
+        /// Also a damaged one
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// A snapshot of a VM.
+#[derive(Args)]
+pub struct NamedSnapshot {
+    /// The name of the domain
+    pub vm: String,
+    /// The name of the snapshot, without / and @
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub name: String,
+}
+
+/// The arguments of `vm clone`.
+#[derive(Args)]
+pub struct CloneVm {
+    /// The name of the domain that is cloned. It may be running
+    pub vm: String,
+    /// The name of the new one
+    pub name: String,
+    /// Clone this snapshot of the VM [default: the VM as it is now]
+    #[arg(long, value_name = "NAME")]
+    pub snapshot: Option<String>,
+    /// The directory of the new files, on the same volume or pool [default: that of each disk, or
+    /// a new one beside it if that is named after the VM]
+    #[arg(long, value_name = "DIR")]
+    pub to: Option<PathBuf>,
+    /// Copy the TPM with its keys, as a guest with BitLocker needs
+    #[arg(long)]
+    pub keep_tpm: bool,
+    /// Also put the new VM under HA. It stays shut off until `lunfs ha start`
+    #[arg(long)]
+    pub ha: bool,
+}
+
+/// The arguments of `vm delete`.
+#[derive(Args)]
+pub struct DeleteVm {
+    /// The name of the domain
+    pub vm: String,
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// The arguments of `vm failover`.

@@ -12,9 +12,9 @@ use lunfs_vm::libvirt::Domain;
 
 use super::add::ensure_unique;
 use crate::site::Site;
-use crate::snapshots::Snapshots;
+use crate::snapshots::{self, Snapshots};
 use crate::table::{self, Definition};
-use crate::{locks, markers, merge, rehoming, view};
+use crate::{locks, markers, merge, mount_points, rehoming, view};
 
 /// How long a command waits for an agent, beyond the time for a shutdown.
 const WAIT: Duration = Duration::from_secs(300);
@@ -103,6 +103,75 @@ pub fn prepare_start(site: &Site, name: &str, is_forced: bool) -> Result<()> {
     let Some(why) = merge::update_idle(site, &domain)?.refusal(name) else { return Ok(()) };
     require!(is_forced, Failed, "{name} is not started: {why}");
     site.records()?.update(name, |stored: &mut Definition| Ok(stored.doubt.take())).map(drop)
+}
+
+/// The volumes of this machine on which a domain may be a workload, each with those.
+fn domains_by_volume() -> Result<Vec<(Site, Vec<String>)>> {
+    let mut all = Vec::new();
+    for site in mount_points::writable()?.into_iter().map(Site::for_records) {
+        let table = site.table()?;
+        // Without an agent, this machine would keep the marks of removed workloads.
+        markers::unmark_others(&site, &table)?;
+        let mut workloads = table.workloads;
+        workloads.retain(|_, workload| workload.is_domain);
+        if !workloads.is_empty() && !view::is_copy(&site)? {
+            all.push((site, workloads.into_keys().collect()));
+        }
+    }
+    Ok(all)
+}
+
+/// The stored XML of each domain under HA.
+pub fn stored_domains() -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for (site, names) in domains_by_volume()? {
+        for name in names {
+            all.push(site.read::<Definition>(&name)?.xml);
+        }
+    }
+    all.retain(|xml| !xml.is_empty());
+    Ok(all)
+}
+
+/// If a domain is under HA, gives this machine's libvirt its current definition, and returns its
+/// volume. Fails if it runs on another machine.
+pub fn fetch_domain(name: &str) -> Result<Option<Site>> {
+    let mut all = domains_by_volume()?.into_iter();
+    let Some((site, _)) = all.find(|(_, names)| names.iter().any(|other| other == name)) else {
+        return Ok(None);
+    };
+    let domain = Domain { name: name.into(), uuid: site.read::<Definition>(name)?.uuid() };
+    markers::mark(&site, &domain)?;
+    if domain.is_running() {
+        return Ok(Some(site));
+    }
+    require!(
+        is_lock_free(&site, name)?,
+        Busy,
+        "{name} runs under HA, with the lock of {}; nothing was done. Repeat this there",
+        locks::holders(&site, &table::lock_of(name))
+    );
+    let stored = merge::update_idle(&site, &domain)?;
+    if let Some(why) = stored.refusal(name) {
+        refuse!(Failed, "nothing was done to {name}: {why}");
+    }
+    if domain.config()?.is_none() || merge::is_behind(&domain, &stored, false)? {
+        // Its list may have a snapshot of the outdated definition.
+        snapshots::disown(&domain)?;
+        merge::define(&domain, &stored)?;
+    }
+    Ok(Some(site))
+}
+
+/// Fails if an agent is about to start a workload.
+pub fn ensure_not_due(site: &Site, name: &str) -> Result<()> {
+    require!(
+        !table::get(&mut site.table()?, name)?.is_due(),
+        Busy,
+        "HA keeps {name} running; nothing was done. Run `lunfs ha stop {}` first",
+        quoted(name)
+    );
+    Ok(())
 }
 
 /// Stores the wanted state of a workload, and returns its state: with `waits`, once it is reached.

@@ -70,6 +70,11 @@ pub fn started() -> Result<BTreeSet<String>> {
     Ok(names_in(RUNNING, ".pid")?.into_iter().map(plain).collect())
 }
 
+/// The names of the domains that have a config or a status.
+pub fn defined() -> Result<BTreeSet<String>> {
+    Ok(&names_in(DEFINED, ".xml")? | &names_in(RUNNING, ".xml")?)
+}
+
 /// The names of the domains that libvirt runs, for display.
 pub fn running() -> BTreeSet<String> {
     &started().unwrap_or_default() & &names_in(RUNNING, ".xml").unwrap_or_default()
@@ -87,7 +92,7 @@ impl Domain {
 
     /// The domain that has this UUID here, by libvirt's files.
     pub fn with_uuid(uuid: &str) -> Result<Option<Domain>> {
-        for name in &names_in(DEFINED, ".xml")? | &names_in(RUNNING, ".xml")? {
+        for name in defined()? {
             let domain = Domain::named(&name);
             if !uuid.is_empty() && domain.uuid == uuid {
                 return Ok(Some(domain));
@@ -171,6 +176,11 @@ impl Domain {
         modified(self.file(RUNNING, "xml"))
     }
 
+    /// Asks libvirt for its definition for the next start.
+    pub fn definition(&self) -> Result<String> {
+        self.dump_xml(&["--inactive", "--security-info"])
+    }
+
     /// Asks libvirt for its definition for the next start, in the form that any machine accepts.
     pub fn portable_definition(&self) -> Result<String> {
         self.dump_xml(&["--inactive", "--security-info", "--migratable"])
@@ -199,6 +209,13 @@ impl Domain {
     pub fn kill(&self) -> Result<()> {
         let Err(error) = self.run("destroy", &[], "") else { return Ok(()) };
         Ok(self.qemu()?.ok_or(error)?.signal(Signal::KILL)?)
+    }
+
+    /// Removes it from libvirt, with its list of snapshots. Its UEFI variables stay.
+    pub fn undefine(&self, keeps_tpm: bool) -> Result<()> {
+        let mut options = vec!["--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
+        options.extend(keeps_tpm.then_some("--keep-tpm"));
+        self.run("undefine", &options, "").map(drop)
     }
 
     /// Lets its paused guest continue.

@@ -9,12 +9,12 @@ use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::HostState;
 use lunfs_api::request;
-use lunfs_client::disk::Disk;
+use lunfs_client::disk::{Disk, call};
 use lunfs_client::failure::{failure_of, is_no_disk, refuse, require};
 use lunfs_client::local_files::read_note;
 use lunfs_format::xattr::SHARED_XATTR;
-use lunfs_paths::{finish, resolve};
-use lunfs_sys::SOCKET_EXPORTS;
+use lunfs_paths::{finish, resolve, series};
+use lunfs_sys::{Mount, SOCKET_EXPORTS};
 use lunfs_terminal::out::errln;
 
 use super::domain::{Domain, running};
@@ -26,6 +26,7 @@ use crate::attach::attachment::{Attachment, Content};
 use crate::attach::backing::{Backing, chain_of};
 use crate::attach::socket::{self, Start};
 use crate::manager::Preferred;
+use crate::vm::{Role, ensure_settled};
 
 /// Has `1` if SELinux is enforced.
 const ENFORCING: &str = "/sys/fs/selinux/enforce";
@@ -97,7 +98,7 @@ impl switch::Files for Volumes {
     }
 
     fn place(&self, path: &str) -> Result<String> {
-        let placed = lunfs_paths::series::place(Path::new(path), 0)?;
+        let placed = series::place(Path::new(path), 0)?;
         Ok(placed.to_str().context("its path is not UTF-8")?.into())
     }
 
@@ -118,6 +119,17 @@ impl switch::Files for Volumes {
     }
 }
 
+/// Fails if a machine with the hook of 0.6.0 or earlier has a volume mounted.
+pub fn ensure_no_older_host(mount: &Mount) -> Result<()> {
+    let mut hosts = call(mount, request::Hosts)?;
+    hosts.retain(|host| matches!(host.state, HostState::Live | HostState::Joining));
+    let mut hosts = hosts.into_iter().filter_map(|host| host.heartbeat);
+    match hosts.find(|host| host.manages_sockets != Some(true)) {
+        Some(old) => refuse!(Unsupported, "host {} runs a lunfs before 0.7.0", old.name),
+        None => Ok(()),
+    }
+}
+
 impl vhost::Disks for Volumes {
     fn ensure_fit(&self, path: &str) -> Result<()> {
         let disk = Disk::find(&finish::usable(Path::new(path))?)?;
@@ -129,13 +141,7 @@ impl vhost::Disks for Volumes {
         };
         require!(disk.xattr(SHARED_XATTR)?.is_none(), Unsupported, "it is a shared disk");
         // Such a machine would start no export for the domain, and its QEMU would wait for good.
-        let mut hosts = disk.call(request::Hosts)?;
-        hosts.retain(|host| matches!(host.state, HostState::Live | HostState::Joining));
-        let mut hosts = hosts.into_iter().filter_map(|host| host.heartbeat);
-        match hosts.find(|host| host.manages_sockets != Some(true)) {
-            Some(old) => refuse!(Unsupported, "host {} runs a lunfs before 0.7.0", old.name),
-            None => Ok(()),
-        }
+        ensure_no_older_host(&disk.mount)
     }
 
     fn serial_of(&self, path: &str) -> Result<String> {
@@ -167,6 +173,21 @@ pub fn start(xml: &str, start: Start) -> Result<()> {
             Below::Header => attachment.backing()?.iter().try_for_each(Attachment::start)?,
             Below::Export(named) => ensure_backing_file(&attachment.disk, &named)?,
             Below::Other => {}
+        }
+    }
+    Ok(())
+}
+
+/// Fails if some disks of a domain may be rolled back, and others not. Its exports have started, so
+/// a rollback that begins later is refused.
+pub fn ensure_no_rollback(xml: &str) -> Result<()> {
+    let xml = Xml::parse(xml)?;
+    for file in xml.files().iter().filter(|file| file.role == Role::Disk) {
+        // QEMU reports a file that cannot be looked up.
+        if let Ok(Some(_)) = file.on_volume()
+            && let Ok((disk, _)) = file.find().and_then(|path| series::find(&path))
+        {
+            ensure_settled(xml.name(), &disk)?;
         }
     }
     Ok(())

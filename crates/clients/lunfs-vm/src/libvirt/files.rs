@@ -138,7 +138,7 @@ impl Xml<'_> {
     }
 
     /// Whether libvirt chooses a UEFI that stores variables.
-    fn has_variables(&self) -> bool {
+    pub(super) fn has_variables(&self) -> bool {
         let Some(os) = child(self.domain(), "os") else { return false };
         let loader = child(os, "loader");
         let is_stateless = loader.is_some_and(|loader| {
@@ -147,16 +147,30 @@ impl Xml<'_> {
         os.attribute("firmware") == Some("efi") && !is_stateless
     }
 
-    /// The backing files that only the headers of its images name. This reads the images.
-    pub fn unnamed_backing_files(&self) -> Vec<File> {
+    /// The keys of its drives that it declares as raw.
+    pub fn raw_targets(&self) -> BTreeSet<String> {
+        let is_raw = |disk: &Layer<'_>| {
+            child(disk.node, "driver").and_then(|driver| driver.attribute("type")) == Some("raw")
+        };
+        self.layers().filter(is_raw).filter_map(|disk| Some(disk.target()?.into())).collect()
+    }
+
+    /// Its images whose headers may name backing files that it does not.
+    pub fn overlays(&self) -> impl Iterator<Item = &str> {
         let is_qcow2 = |node| {
             child(node, "driver").is_some_and(|driver| driver.attribute("type") == Some("qcow2"))
         };
-        let images = self
-            .layers()
-            .filter(|layer| is_qcow2(layer.node) && child(layer.node, "backingStore").is_none());
+        self.layers()
+            .filter(move |layer| {
+                is_qcow2(layer.node) && child(layer.node, "backingStore").is_none()
+            })
+            .filter_map(|image| image.file())
+    }
+
+    /// The backing files that only the headers of its images name. This reads the images.
+    pub fn unnamed_backing_files(&self) -> Vec<File> {
         // An image may be missing on this machine. Without its backing files, a start only fails.
-        let chains = images.filter_map(|image| chain_of(image.file()?).ok());
+        let chains = self.overlays().filter_map(|image| chain_of(image).ok());
         let file = |path| File::new(Role::Backing, Attachment::Direct(path));
         chains.flatten().map(|backing| file(backing.path)).collect()
     }

@@ -4,12 +4,13 @@
 //! |---|---|
 //! | `xml` | reads the XML. No I/O |
 //! | `switch`, `vhost`, [`copy`] | switch it to file exports; to sockets; to restored files |
-//! | `standby` | switches it to what another site has |
+//! | `standby` | switches it to what another site, or a clone, has |
 //! | `domain`, [`pools`] | the files and the commands of a domain; of a storage pool |
 //! | `files`, [`users`] | the files of a domain; the users of its programs |
 //! | [`incoming`] | tells the destination of a migration from a start |
 //! | [`exports`], [`revert`] | what the hook does for them; also for a revert to a snapshot |
-//! | [`state`] | creates UEFI variables and the state of a TPM on a volume |
+//! | [`state`] | puts UEFI variables and the state of a TPM on a volume |
+//! | `setup` | what a machine needs for a volume |
 //! | [`autostart`] | starts the domains that have lacked a volume at boot |
 //!
 //! libvirt has no lock that keeps a domain from migrating. So its lock is one on the volume of its
@@ -25,6 +26,7 @@ mod files;
 pub mod incoming;
 pub mod pools;
 pub mod revert;
+pub(crate) mod setup;
 mod standby;
 pub mod state;
 mod switch;
@@ -45,13 +47,14 @@ use lunfs_mover::plan::digest;
 use lunfs_rules::ha::lock::Record;
 use lunfs_rules::quoted;
 use lunfs_sys::Mount;
+use lunfs_terminal::out::errln;
 
-pub use self::domain::{Domain, RUNNING, define, has_daemon, ping, running, started};
+pub use self::domain::{Domain, RUNNING, define, defined, has_daemon, ping, running, started};
 use self::domain::{VIRSH, virsh};
 pub use self::files::{DirectFiles, direct_files};
-pub use self::standby::TestDomain;
+pub use self::standby::ClonedDomain;
 pub use self::xml::{TPM_STATES, TpmState, Xml};
-use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause};
+use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause, Preferred};
 use crate::vm::{Attachment, File, Role, Vm};
 
 /// This machine's libvirt.
@@ -60,6 +63,20 @@ pub struct Libvirt;
 /// Whether libvirt has run since the boot.
 pub fn has_run() -> bool {
     Path::new(RUNNING).exists()
+}
+
+/// Adds a domain, or replaces it, with exports for its files and with its state on a volume. It
+/// also starts with its state where that was, so a failure of the second part is only printed.
+pub fn adopt(name: &str, definition: &str, attachment: Option<Preferred>) -> Result<()> {
+    define(&exports::for_new_domain(definition, attachment)?)?;
+    if let Err(why) = state::complete(&Domain::named(name)) {
+        errln!(
+            "{name}: its UEFI variables or its TPM are not exported from a volume: {why:#}. \
+             `lunfs vm add {}` tries again",
+            quoted(name)
+        );
+    }
+    Ok(())
 }
 
 /// The command that adds the domain in a file, for people.
@@ -228,8 +245,7 @@ impl Hypervisor for Libvirt {
 
     fn define(&self, new: &NewVm) -> Result<()> {
         self.reserve(new)?;
-        define(&exports::for_new_domain(&new.definition, new.attachment)?)?;
-        state::complete(&Domain::named(&new.name))
+        adopt(&new.name, &new.definition, new.attachment)
     }
 
     fn ensure_installable(&self, name: &str, uuid: Option<&str>) -> Result<()> {

@@ -8,7 +8,7 @@ use super::domain::virsh;
 use super::xml::{Place, Xml, child};
 
 const ACTIVE: &str = "/run/libvirt/storage";
-const DEFINED: &str = "/etc/libvirt/storage";
+pub(super) const DEFINED: &str = "/etc/libvirt/storage";
 
 /// What libvirt has under the name of a storage pool.
 #[derive(Debug, PartialEq, Eq)]

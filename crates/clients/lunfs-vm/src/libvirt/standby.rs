@@ -1,45 +1,50 @@
-//! The definition of a domain at another site: for a failover, and for a test of that. No I/O.
+//! The definition of a domain for a failover, for a test of that, and for a clone. No I/O.
 
 use roxmltree::Node;
 
 use super::xml::{Edit, Layer, Place, Xml, child, escape};
 
 /// The devices through which a guest reaches other machines, or anything of its own machine.
-const CONNECTING: [&str; 6] = ["interface", "hostdev", "filesystem", "shmem", "redirdev", "lease"];
+const CONNECTING: [&str; 3] = ["interface", "filesystem", "redirdev"];
 /// The same for the types of serial ports and their like.
 const CONNECTING_TYPES: [&str; 3] = ["tcp", "udp", "dev"];
 
 /// A domain that runs on clones, beside its original.
-pub struct TestDomain<'a> {
+pub struct ClonedDomain<'a> {
     /// Its name.
     pub name: &'a str,
     /// Its UUID.
     pub uuid: &'a str,
-    /// The paths of the clones.
-    pub disks: &'a [String],
-    /// Begins the paths of its own UEFI variables and TPM.
-    pub state: &'a str,
+    /// The paths of its clones, its UEFI variables and its TPM.
+    pub files: &'a [String],
+    /// It is a test, and reaches nothing else.
+    pub is_isolated: bool,
 }
 
 fn removal(node: Node<'_, '_>) -> Edit {
     (node.range(), String::new())
 }
 
-impl TestDomain<'_> {
-    /// Whether a device reaches nothing but the test's own files.
+impl ClonedDomain<'_> {
+    /// Whether a device takes nothing from the original, and keeps a test isolated.
     fn may_have(&self, device: Node<'_, '_>) -> bool {
-        let is_own =
-            |file: &str| self.disks.iter().any(|it| it == file) || file.starts_with(self.state);
+        let is_own = |file: &str| self.files.iter().any(|own| own == file);
         let has_own_file =
             |node| Layer::of(node).is_none_or(|layer| layer.file().is_some_and(is_own));
         match device.tag_name().name() {
-            "disk" if Layer::of(device).is_some_and(|layer| !layer.is_disk()) => true,
+            "disk" if device.attribute("device") == Some("cdrom") => true,
             "disk" => child(device, "readonly").is_some() || has_own_file(device),
             "nvram" => has_own_file(device),
             "tpm" => child(device, "backend").is_some_and(|backend| {
                 backend.attribute("type") == Some("emulator") && has_own_file(backend)
             }),
             "memory" => child(device, "source").and_then(|source| child(source, "path")).is_none(),
+            "hostdev" | "lease" | "pstore" | "shmem" => false,
+            "loader" => device.attribute("readonly") != Some("no"),
+            "filesystem" if !self.is_isolated => child(device, "readonly").is_some(),
+            _ if !self.is_isolated => {
+                !matches!(device.attribute("type"), Some("dev" | "file" | "hostdev" | "pipe"))
+            }
             name => {
                 !CONNECTING.contains(&name)
                     && device.attribute("type").is_none_or(|kind| !CONNECTING_TYPES.contains(&kind))
@@ -69,19 +74,50 @@ impl Xml<'_> {
         self.edited(edits)
     }
 
-    /// The text of a test of this domain, whose disks are the clones already. It has no network,
-    /// and writes no other disk.
-    pub fn of_test(&self, test: &TestDomain<'_>) -> String {
+    /// The text of a clone of this domain, whose files are the new ones already, and the devices
+    /// that it lacks. It writes no other disk.
+    pub fn of_clone(&self, clone: &ClonedDomain<'_>) -> (String, Vec<String>) {
         let domain = self.domain();
-        let identity = format!("<name>{}</name><uuid>{}</uuid>", escape(test.name), test.uuid);
+        let identity = format!("<name>{}</name><uuid>{}</uuid>", escape(clone.name), clone.uuid);
         let mut edits = Vec::from_iter(child(domain, "name").map(|name| (name.range(), identity)));
-        edits.extend(child(domain, "uuid").map(removal));
-        // libvirt refuses another UUID there.
+        edits.extend(["uuid", "title"].iter().filter_map(|name| child(domain, name)).map(removal));
+        // libvirt refuses another UUID there, and guests identify themselves by the serial.
         let entries = child(domain, "sysinfo").into_iter().flat_map(|info| info.descendants());
-        edits.extend(entries.filter(|entry| entry.attribute("name") == Some("uuid")).map(removal));
-        edits.extend(child(domain, "commandline").map(removal));
-        edits.extend(self.devices().filter(|device| !test.may_have(*device)).map(removal));
-        self.edited(edits)
+        let is_identity = |entry: &Node<'_, '_>| match entry.attribute("name") {
+            Some("serial") => !clone.is_isolated,
+            name => name == Some("uuid"),
+        };
+        edits.extend(entries.filter(is_identity).map(removal));
+        let (kept, mut lacking): (Vec<_>, Vec<_>) =
+            self.devices().partition(|device| clone.may_have(*device));
+        lacking.extend(child(domain, "commandline"));
+        edits.extend(lacking.iter().copied().map(removal));
+        let nics = kept.iter().filter(|device| device.has_tag_name("interface"));
+        let is_unique = |part: &Node<'_, '_>| {
+            let is_own = part.parent().is_some_and(|parent| parent.has_tag_name("interface"));
+            is_own && matches!(part.tag_name().name(), "mac" | "target")
+                || part.has_attribute("interfaceid")
+        };
+        edits.extend(nics.flat_map(Node::descendants).filter(is_unique).map(removal));
+        edits.extend(kept.iter().filter_map(|device| child(*device, "log")).map(removal));
+        let describe = |device: Node<'_, '_>| match Layer::of(device).and_then(|disk| disk.file()) {
+            Some(file) => file.into(),
+            None => format!("<{}>", device.tag_name().name()),
+        };
+        (self.edited(edits), lacking.into_iter().map(describe).collect())
+    }
+
+    /// Its text without the drives that have these keys.
+    pub fn without_drives(&self, keys: &[&str]) -> String {
+        let drives = self.layers().filter(Layer::is_disk);
+        let unwanted = drives.filter(|drive| drive.target().is_some_and(|key| keys.contains(&key)));
+        self.edited(unwanted.map(|drive| removal(drive.node)).collect())
+    }
+
+    /// Its text with this name.
+    pub fn with_name(&self, name: &str) -> String {
+        let replaced = |old: Node<'_, '_>| (old.range(), format!("<name>{}</name>", escape(name)));
+        self.edited(Vec::from_iter(child(self.domain(), "name").map(replaced)))
     }
 
     /// Its text with this generation ID, if it has one.
@@ -104,15 +140,16 @@ mod tests {
         <disk device='cdrom'><source file='/run/lunfs-disks/m/gone'/></disk>\
         <disk device='cdrom'>\
         <source file='/run/lunfs-disks/m/iso' startupPolicy='mandatory'/></disk>\
-        <interface type='bridge'><source bridge='br0'/></interface><hostdev/>\
+        <interface type='bridge'><mac address='52'/><source bridge='br0'/></interface><hostdev/>\
         <tpm><backend type='emulator'><source type='file' path='/m/db.test.tpm'/></backend></tpm>\
-        <serial type='tcp'/></devices></domain>";
+        <disk device='floppy'><source file='/m/floppy'/></disk><filesystem/>\
+        <serial type='tcp'><log file='/log'/></serial></devices></domain>";
 
     #[test]
     fn a_test_has_an_identity_of_its_own_and_reaches_only_its_clones() {
-        let test =
-            TestDomain { name: "a&b", uuid: "2", disks: &["/m/clone".into()], state: "/m/db.test" };
-        let text = Xml::parse(DOMAIN).unwrap().of_test(&test);
+        let files = &["/m/clone".into(), "/m/db.test.tpm".into()];
+        let test = ClonedDomain { name: "a&b", uuid: "2", files, is_isolated: true };
+        let (text, _) = Xml::parse(DOMAIN).unwrap().of_clone(&test);
         let xml = Xml::parse(&text).unwrap();
         assert_eq!((xml.name(), &*xml.uuid()), (Some("a&b"), "2"));
         for gone in ["scratch", "interface", "hostdev", "entry", "nvram", "serial"] {
@@ -123,10 +160,22 @@ mod tests {
     }
 
     #[test]
+    fn a_clone_keeps_its_network_but_no_address_and_no_file_that_its_original_writes() {
+        let files = &["/m/clone".into(), "/m/db.test.tpm".into()];
+        let clone = ClonedDomain { name: "new", uuid: "2", files, is_isolated: false };
+        let (text, lacking) = Xml::parse(DOMAIN).unwrap().of_clone(&clone);
+        assert_eq!(
+            lacking,
+            ["/m/db.nvram", "/m/scratch", "<hostdev>", "/m/floppy", "<filesystem>"]
+        );
+        assert!(text.contains("br0") && !text.contains("<mac") && !text.contains("<log"), "{text}");
+    }
+
+    #[test]
     fn each_medium_is_optional_and_a_missing_one_has_no_export() {
         let text = Xml::parse(DOMAIN).unwrap().with_optional_media(|file| file == "/m/iso");
         assert!(text.contains("<source startupPolicy='optional' file='/m/gone'/>"), "{text}");
         assert!(text.contains("'/run/lunfs-disks/m/iso' startupPolicy='optional'"), "{text}");
-        assert_eq!(text.matches("optional").count(), 2, "{text}");
+        assert_eq!(text.matches("optional").count(), 3, "{text}");
     }
 }

@@ -1,25 +1,42 @@
-//! Creates the UEFI variables and the state of a TPM of a new domain on a volume.
+//! Puts the UEFI variables and the state of a TPM of a domain on a volume.
 //!
-//! libvirt would do so at the first start, but only a file that exists can get an export. Nor could
-//! swtpm, which does not run as root, create a file in the directory of a VM.
+//! libvirt would create them at the first start, but only a file that exists can get an export. Nor
+//! could swtpm, which does not run as root, create a file in the directory of a VM.
+//!
+//! Invariant: state is copied to a new file, and its original stays.
 
 use std::fs;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, fchown, lchown};
-use std::path::Path;
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown, lchown,
+};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_client::disk::unique;
+use lunfs_client::failure::{if_found, refuse, require};
+use lunfs_paths::{resolve, series};
 use lunfs_terminal::out::errln;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
+use super::copy::StatePaths;
 use super::domain::{Domain, define};
-use super::xml::{TpmState, Xml, exported_file};
-use super::{exports, users};
+use super::xml::{TpmState, Xml};
+use super::{Libvirt, exports, files_with_paths, users};
 use crate::command;
+use crate::manager::Hypervisor as _;
+use crate::vm::{File, Role};
 
 /// swtpm cannot grow its file through an export.
-const TPM_SIZE: u64 = 4 << 20;
+const TPM_SIZE: usize = 4 << 20;
+/// Begins a file of swtpm. In a directory, it keeps the permanent state without any header.
+const TPM_MAGIC: &[u8] = b"nilmptws";
+/// The header has 15 sections, of which the first is the permanent state.
+const TPM_HEADER: u16 = 192;
+/// The room for that state: several times what a full TPM needs.
+const TPM_SECTION: u32 = 1 << 20;
+/// The names that are tried for a new file.
+const NAMES_MAX: u32 = 100;
 
 /// Lets libvirt's swtpm open its state. libvirt runs `swtpm_setup` before it changes any owner.
 pub fn give_to_swtpm(path: &Path) -> Result<()> {
@@ -27,24 +44,45 @@ pub fn give_to_swtpm(path: &Path) -> Result<()> {
     lchown(path, user, None).with_context(|| format!("cannot give {} to swtpm", path.display()))
 }
 
-/// Creates a file that `fill` completes, unless one has its name.
-fn create(path: &Path, fill: impl FnOnce(&mut fs::File) -> Result<()>) -> Result<()> {
+/// Creates a file with this owner, unless one has its name. Returns whether it has done so.
+fn create(path: &Path, bytes: &[u8], owner: Option<u32>) -> Result<bool> {
     let new = path.with_added_extension("new");
     let write = || {
         // The directory may belong to a user, who may have put a link there.
         drop(fs::remove_file(&new));
         let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        fill(&mut file)?;
+        file.write_all(bytes)?;
+        fchown(&file, owner, None)?;
         // Before it has its name, which a crash in between would give to a part of it.
         file.sync_all()?;
         match renameat_with(CWD, &new, CWD, path, RenameFlags::NOREPLACE) {
-            Err(errno) if errno.kind() == ErrorKind::AlreadyExists => Ok(fs::remove_file(&new)?),
-            renamed => anyhow::Ok(renamed?),
+            Err(errno) if errno.kind() == ErrorKind::AlreadyExists => {
+                return fs::remove_file(&new).map(|()| false);
+            }
+            renamed => renamed?,
         }
+        // Before a definition names it: after a crash in between, libvirt would make new state.
+        fs::File::open(path.with_file_name(""))?.sync_all().map(|()| true)
     };
     write()
         .inspect_err(|_| drop(fs::remove_file(&new)))
         .with_context(|| format!("cannot create {}", path.display()))
+}
+
+/// The state of a TPM as swtpm has it in a file, from that or from its directory.
+pub fn tpm_as_file(state: &[u8]) -> Result<Vec<u8>> {
+    let mut file = Vec::new();
+    if !state.starts_with(TPM_MAGIC) {
+        let length = u32::try_from(state.len()).unwrap_or(0);
+        require!((1..=TPM_SECTION).contains(&length), Corrupt, "that is not the state of a TPM");
+        let version = [1, 0];
+        file = [TPM_MAGIC, &version, &TPM_HEADER.to_le_bytes()].concat();
+        file.extend([TPM_HEADER.into(), length, TPM_SECTION].map(u32::to_le_bytes).concat());
+        file.resize(TPM_HEADER.into(), 0);
+    }
+    file.extend(state);
+    file.resize(file.len().max(TPM_SIZE), 0);
+    Ok(file)
 }
 
 /// Whether this machine has the program for [`create_tpm`].
@@ -66,43 +104,140 @@ fn new_tpm() -> Result<Vec<u8>> {
 
 /// Creates the file of a new TPM, unless it exists.
 pub fn create_tpm(path: &Path) -> Result<()> {
-    let user = users::of_tpm()?;
-    create(path, |file| {
-        file.write_all(&new_tpm()?)?;
-        file.set_len(TPM_SIZE)?;
-        Ok(fchown(&*file, user, None)?)
-    })
+    create(path, &tpm_as_file(&new_tpm()?)?, users::of_tpm()?).map(drop)
 }
 
-/// Gives a new domain its UEFI variables, whose template libvirt has only now chosen, and their
-/// export. A domain without that starts too, so a failure is only printed.
-pub(super) fn complete(domain: &Domain) -> Result<()> {
-    let text = domain.dump_xml(&["--inactive", "--security-info"])?;
-    let xml = Xml::parse(&text)?;
-    if let Some(TpmState::Local(path)) = xml.tpm_state() {
-        errln!(
-            "its TPM is on this machine only, in {path}: its definition is older than this lunfs, \
-             or libvirt is older than 10.10. The manual's page on HA says how to move it"
-        );
+/// UEFI variables or a TPM, and where they are now.
+struct State {
+    role: Role,
+    path: PathBuf,
+    /// `None`: the domain has not run on this machine.
+    bytes: Option<Vec<u8>>,
+    /// It is a file on a volume, or will be.
+    is_in_place: bool,
+}
+
+impl State {
+    /// `None`: it is a device, or on a server.
+    fn of(file: &File, xml: &Xml<'_>) -> Result<Option<State>> {
+        let Some(named) = file.path() else { return Ok(None) };
+        let path = match series::real(named.as_ref()) {
+            Err(error) if lunfs_pool::is_missing(&error) => series::place(named.as_ref(), 0)?,
+            real => real?,
+        };
+        let bytes = if_found(fs::read(&path)).with_context(|| format!("cannot read {named}"))?;
+        let is_file = file.role != Role::Tpm || xml.tpm_state() == Some(TpmState::File);
+        let is_in_place = is_file && resolve::on_volume(&path)?.is_some();
+        Ok(Some(State { role: file.role, path, bytes, is_in_place }))
     }
-    let Some(layer) = xml.layers().find(|layer| layer.node.has_tag_name("nvram")) else {
+
+    /// What its file on the volume is to hold. `None`: only libvirt can make that.
+    fn contents(&self, xml: &Xml<'_>) -> Result<Option<Vec<u8>>> {
+        match (self.role, &self.bytes) {
+            (Role::Tpm, Some(bytes)) => tpm_as_file(bytes).map(Some),
+            (Role::Tpm, None) if xml.has_default_tpm() && can_create_tpm() => {
+                tpm_as_file(&new_tpm()?).map(Some)
+            }
+            (Role::Tpm, None) => Ok(None),
+            (_, Some(bytes)) => Ok(Some(bytes.clone())),
+            (_, None) => {
+                let read = |path| fs::read(path).with_context(|| format!("cannot read {path}"));
+                xml.template_of_variables().map(read).transpose()
+            }
+        }
+    }
+
+    /// libvirt may be set to change no owners.
+    fn owner(&self, disk: &Path) -> Result<Option<u32>> {
+        match (self.role, &self.bytes) {
+            (Role::Tpm, _) => users::of_tpm(),
+            (_, Some(_)) => Ok(Some(self.path.metadata()?.uid())),
+            (_, None) => Ok(Some(series::real(disk)?.metadata()?.uid())),
+        }
+    }
+
+    /// Gives it a file on a volume. Returns the path of that if it is a new one, beside `disk`.
+    fn place(&self, xml: &Xml<'_>, disk: &Path) -> Result<Option<String>> {
+        let Some(bytes) = self.contents(xml)? else { return Ok(None) };
+        if self.is_in_place {
+            return create(&self.path, &bytes, self.owner(disk)?).map(|_| None);
+        }
+        let name = xml.name().unwrap_or_default();
+        let extension = if self.role == Role::Tpm { "tpm" } else { "nvram" };
+        for number in 1..NAMES_MAX {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let path = disk.with_file_name(format!("{name}{suffix}.{extension}"));
+            if series::real(&path).is_ok_and(|real| real.exists()) {
+                continue;
+            }
+            let path = series::place(&path, 0)?;
+            if create(&path, &bytes, self.owner(disk)?)? {
+                let new = path.display();
+                let old = self.path.display();
+                match self.bytes {
+                    Some(_) => errln!("{new} is a copy of {old}"),
+                    None => errln!("{new} is made anew, since there is no {old}"),
+                }
+                return Ok(Some(path.to_str().context("its path is not UTF-8")?.into()));
+            }
+        }
+        refuse!(Exists, "all names for its state are taken beside {}", disk.display())
+    }
+
+    fn has_changed(&self) -> Result<bool> {
+        Ok(!self.is_in_place && if_found(fs::read(&self.path))? != self.bytes)
+    }
+}
+
+/// Puts the state of a domain on the volume of its first disk, and gives it exports. State that
+/// does not exist yet is created: libvirt has only now chosen the template of the UEFI variables.
+pub(super) fn complete(domain: &Domain) -> Result<()> {
+    let old = domain.definition()?;
+    let xml = Xml::parse(&old)?;
+    let files = files_with_paths(&xml);
+    let mut states = Vec::new();
+    for file in files.iter().filter(|file| file.role.is_state()) {
+        states.extend(State::of(file, &xml)?);
+    }
+    states.retain(|state| !state.is_in_place || state.bytes.is_none());
+    let is_home = |file: &&File| file.role == Role::Disk && matches!(file.on_volume(), Ok(Some(_)));
+    let Some(home) = files.iter().find(is_home).filter(|_| !states.is_empty()) else {
         return Ok(());
     };
-    // One that exists has got its export already.
-    let file = layer.path().filter(|path| exported_file(path).is_none());
-    let Some((file, template)) = file.zip(layer.node.attribute("template")) else {
-        return Ok(());
-    };
-    let switch = || {
-        let bytes = fs::read(template).with_context(|| format!("cannot read {template}"))?;
-        create(file.as_ref(), |file| Ok(file.write_all(&bytes)?))?;
-        define(&exports::with_exports(&text)?)
-    };
-    if let Err(why) = switch() {
-        errln!(
-            "its UEFI variables get no export: {why:#}. After its first start, pass its XML \
-             through `lunfs libvirt-xml`"
-        );
+    let is_copied = states.iter().any(|state| state.bytes.is_some());
+    let is_off = || if is_copied { Libvirt.is_off(&domain.name) } else { Ok(!domain.is_running()) };
+    require!(is_off()?, Busy, "it runs: shut it down first");
+    let mut paths = StatePaths::default();
+    for state in &states {
+        let new = if state.role == Role::Tpm { &mut paths.tpm } else { &mut paths.variables };
+        *new = state.place(&xml, &home.find()?)?;
+    }
+    define(&exports::with_exports(&xml.with_state(&paths))?)?;
+    // A guest that has started meanwhile has written the originals.
+    let is_outdated = states.iter().any(|state| state.has_changed().unwrap_or(true));
+    if is_outdated || !is_off().unwrap_or(false) {
+        define(&old)?;
+        refuse!(Busy, "it was started meanwhile: shut it down first");
+    }
+    let Some(tpm) = paths.tpm else { return Ok(()) };
+    if Xml::parse(&domain.definition()?)?.tpm_state() != Some(TpmState::File) {
+        fs::remove_file(tpm)?;
+        refuse!(Unsupported, "libvirt before 10.10 keeps each TPM on its own machine");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_in_a_directory_of_swtpm_becomes_the_first_section_of_its_file() {
+        let file = tpm_as_file(b"state").unwrap();
+        assert_eq!(file[..8], 0x7377_7470_6d6c_696e_u64.to_le_bytes());
+        assert_eq!(file[8..24], [1, 0, 192, 0, 192, 0, 0, 0, 5, 0, 0, 0, 0, 0, 16, 0]);
+        assert!(file[24..192].iter().all(|byte| *byte == 0) && file[192..].starts_with(b"state"));
+        assert!(file.len() == TPM_SIZE && tpm_as_file(&file).unwrap() == file);
+        tpm_as_file(&[]).unwrap_err();
+    }
 }

@@ -6,22 +6,22 @@ use lunfs_client::local_files::read_note;
 
 use super::xml::{Xml, child};
 
-const SETTINGS: &str = "/etc/libvirt/qemu.conf";
+pub(super) const SETTINGS: &str = "/etc/libvirt/qemu.conf";
 /// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
 const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
 /// Those of QEMU: of Debian, and of Red Hat and SUSE.
-const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
+pub(super) const QEMU_USERS: [&str; 2] = ["libvirt-qemu", "qemu"];
 
 /// The ID of a user, as libvirt names one.
 pub fn id_of(user: &str) -> Result<u32> {
     Account::User.id(user.strip_prefix('+').unwrap_or(user))
 }
 
-/// The last value of a key in libvirt's settings.
+/// The value of a key in libvirt's settings, of which the first one counts.
 fn setting<'s>(settings: &'s str, key: &str) -> Option<&'s str> {
     let pairs = settings.lines().filter_map(|line| line.split_once('='));
-    let values = pairs.filter(|(name, _)| name.trim() == key).map(|(_, value)| value);
-    values.filter_map(|value| value.split(['"', '\'']).nth(1)).next_back()
+    let mut values = pairs.filter(|(name, _)| name.trim() == key).map(|(_, value)| value);
+    values.find_map(|value| value.split(['"', '\'']).nth(1))
 }
 
 fn configured(key: &str, defaults: [&str; 2]) -> Result<Option<u32>> {
@@ -54,8 +54,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_setting_counts_unless_the_domain_names_its_user() {
-        let settings = "user = \"a\"\n user='b' # \"c\"\n#user = \"d\"\nswtpm_user = \"e\"";
+    fn the_first_setting_counts_unless_the_domain_names_its_user() {
+        let settings = "#user = \"d\"\nswtpm_user = \"e\"\n user='b' # \"c\"\nuser = \"a\"";
         assert_eq!(setting(settings, "user"), Some("b"));
         let label = "<seclabel type='static' model='dac'><label>+7:+8</label></seclabel>";
         let xml = format!("<domain>{label}</domain>");

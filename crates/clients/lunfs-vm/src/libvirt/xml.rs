@@ -139,10 +139,14 @@ impl<'x> Xml<'x> {
             .filter_map(Layer::of)
     }
 
-    /// The sockets at which the hook exports its disks.
+    /// The disks that the hook exports by vhost-user-blk.
+    pub fn vhost_disks(&self) -> impl Iterator<Item = &str> {
+        self.layers().filter_map(|layer| layer.vhost_disk())
+    }
+
+    /// The sockets of those.
     pub fn sockets(&self) -> impl Iterator<Item = String> {
-        let disks = self.layers().filter_map(|layer| layer.vhost_disk());
-        disks.map(|disk| format!("{SOCKET_EXPORTS}{disk}"))
+        self.vhost_disks().map(|disk| format!("{SOCKET_EXPORTS}{disk}"))
     }
 
     /// The SCSI devices of the machine that it uses directly.
@@ -166,11 +170,29 @@ impl<'x> Xml<'x> {
         })
     }
 
-    /// Where its TPM has its state, if it has an emulated one.
-    pub fn tpm_state(&self) -> Option<TpmState> {
+    /// The `backend` of its emulated TPM.
+    pub(super) fn tpm(&self) -> Option<Node<'_, '_>> {
         let tpms = self.devices().filter(|device| device.has_tag_name("tpm"));
         let mut backends = tpms.filter_map(|tpm| child(tpm, "backend"));
-        let backend = backends.find(|backend| backend.attribute("type") == Some("emulator"))?;
+        backends.find(|backend| backend.attribute("type") == Some("emulator"))
+    }
+
+    /// Whether that is a TPM 2.0 that needs no options when it is made.
+    pub(super) fn has_default_tpm(&self) -> bool {
+        self.tpm().is_some_and(|backend| {
+            backend.attribute("version") != Some("1.2")
+                && child(backend, "encryption").or(child(backend, "profile")).is_none()
+        })
+    }
+
+    /// The file from which its UEFI variables are made.
+    pub(super) fn template_of_variables(&self) -> Option<&str> {
+        self.devices().find(|device| device.has_tag_name("nvram"))?.attribute("template")
+    }
+
+    /// Where its TPM has its state, if it has an emulated one.
+    pub fn tpm_state(&self) -> Option<TpmState> {
+        let backend = self.tpm()?;
         let (dir, file) = match backend.attribute("version") {
             Some("1.2") => ("tpm1.2", "tpm-00.permall"),
             _ => ("tpm2", "tpm2-00.permall"),

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`config`], [`cluster`] | the configuration of a VM; the guests and the storages. No I/O |
 //! | `standby` | switches a configuration to what another site has |
+//! | `setup` | what a node needs for a volume |
 //! | `new` | reserves the ID of a new VM, and completes that |
 //! | [`autostart`] | starts the guests that have lacked a volume at boot |
 //!
@@ -14,6 +15,7 @@ pub mod autostart;
 pub mod cluster;
 pub mod config;
 mod new;
+pub(crate) mod setup;
 mod standby;
 
 use std::collections::BTreeMap;
@@ -23,9 +25,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
-use lunfs_client::local_files::read;
+use lunfs_client::local_files::{names_in, read};
 use lunfs_client::process::Process;
 use lunfs_client::wait::poll;
+use lunfs_rules::quoted;
 
 use self::cluster::{GUESTS, STORAGES, Storage};
 use self::config::{Config, Drive, DriveKind};
@@ -36,6 +39,7 @@ use crate::vm::{Attachment, File, Role, Vm};
 
 /// The configurations of this node's VMs.
 const CONFIGS: &str = "/etc/pve/qemu-server";
+const HA_RESOURCES: &str = "/etc/pve/ha/resources.cfg";
 const LOCKS: &str = "/run/lock/qemu-server";
 /// The PID files of qemu-server.
 const RUNNING: &str = "/var/run/qemu-server";
@@ -88,15 +92,66 @@ pub fn guests() -> Result<BTreeMap<u32, String>> {
     cluster::guests(list.as_bytes()).context(GUESTS)
 }
 
+/// The VMs of this node.
+pub(crate) fn own_ids() -> Result<Vec<u32>> {
+    Ok(names_in(CONFIGS, ".conf")?.iter().filter_map(|name| name.parse().ok()).collect())
+}
+
+/// The VMs that are under the HA of Proxmox VE.
+pub(crate) fn under_ha() -> Result<Vec<u32>> {
+    let resources = read(HA_RESOURCES)?.unwrap_or_default();
+    Ok(resources.lines().filter_map(|line| line.strip_prefix("vm:")?.trim().parse().ok()).collect())
+}
+
+/// What an administrator does to a whole VM.
+#[derive(Clone, Copy)]
+pub enum Task<'a> {
+    /// Gives it exports, and HA.
+    Add,
+    /// Takes the snapshot of this name.
+    Snapshot(&'a str),
+    /// Lists its snapshots.
+    ListSnapshots,
+    /// Rolls it back to the snapshot of this name.
+    Rollback(&'a str),
+    /// Deletes the snapshot of this name.
+    DeleteSnapshot(&'a str),
+    /// Clones it under this name.
+    Clone(&'a str),
+    /// Deletes it.
+    Delete,
+}
+
+/// Fails with the command of Proxmox VE for a task, if the name is that of one of its VMs.
+pub fn ensure_not_own(name: &str, task: Task<'_>) -> Result<()> {
+    let Some(vmid) = vmid_in(name).or(name.parse().ok().filter(|_| is_node())) else {
+        return Ok(());
+    };
+    let command = match task {
+        Task::Add => {
+            format!(
+                "`qm disk move {vmid} DRIVE STORAGE` for each drive, and `ha-manager add {vmid}`"
+            )
+        }
+        Task::Snapshot(name) => format!("`qm snapshot {vmid} {}`", quoted(name)),
+        Task::ListSnapshots => format!("`qm listsnapshot {vmid}`"),
+        Task::Rollback(name) => format!("`qm rollback {vmid} {}`", quoted(name)),
+        Task::DeleteSnapshot(name) => format!("`qm delsnapshot {vmid} {}`", quoted(name)),
+        Task::Clone(name) => format!("`qm clone {vmid} NEW_ID --name {}`", quoted(name)),
+        Task::Delete => format!(
+            "`qm destroy {vmid} --purge`, and `lunfs expect remove backup vm/{vmid}` if needed"
+        ),
+    };
+    refuse!(Unsupported, "Proxmox VE does this itself; nothing was done. Run {command}")
+}
+
 /// The configuration of each VM of the cluster.
 pub fn configs() -> Result<BTreeMap<u32, String>> {
     let mut paths = BTreeMap::new();
     for (vmid, node) in guests()? {
         paths.insert(vmid, format!("/etc/pve/nodes/{node}/qemu-server/{vmid}.conf"));
     }
-    for name in lunfs_client::local_files::names_in(CONFIGS, ".conf")? {
-        paths.extend(name.parse().ok().map(|vmid| (vmid, config_path(vmid))));
-    }
+    paths.extend(own_ids()?.into_iter().map(|vmid| (vmid, config_path(vmid))));
     let mut all = BTreeMap::new();
     for (vmid, path) in paths {
         // A container has none.

@@ -1,9 +1,9 @@
-//! The metrics that show the diagnosis: its problems, and what is expected.
+//! The metrics that show the diagnosis: its VMs, its problems, and what is expected.
 
 use std::collections::BTreeMap;
 
 use lunfs_api::watchlist::{Routine, Subject};
-use lunfs_health::{Diagnosis, ExpectedRow};
+use lunfs_health::{Diagnosis, ExpectedRow, VmRow};
 
 use super::family::Kind::Gauge;
 use super::family::{Family, Sample};
@@ -31,7 +31,18 @@ pub fn families(diagnosis: &Diagnosis) -> Vec<Family> {
         Sample::count(count).with("mountpoint", point).with("code", code).with("level", level)
     });
     let expected = |value| of_expected(diagnosis, value);
+    let vms = diagnosis.vms().vms;
     vec![
+        gauge(
+            "lunfs_vm_protected",
+            "1 if the VM is under HA, or its backup or its replica is expected.",
+            vms.iter().flat_map(protections).collect(),
+        ),
+        gauge(
+            "lunfs_vm_attention",
+            "The remarks that `lunfs vm list` has on the VM.",
+            vms.iter().map(|vm| of_vm(vm, vm.attention.len() as u64)).collect(),
+        ),
         gauge("lunfs_problem", "The problems that `lunfs status` reports.", problems.collect()),
         gauge(
             "lunfs_expected_last_good_time_seconds",
@@ -59,6 +70,16 @@ pub fn families(diagnosis: &Diagnosis) -> Vec<Family> {
             of_backups(diagnosis, FAILED, u64::max),
         ),
     ]
+}
+
+/// Machines may have VMs of one name.
+fn of_vm(vm: &VmRow, value: u64) -> Sample {
+    Sample::count(value).with("vm", &vm.name).with("uuid", vm.uuid.as_deref().unwrap_or_default())
+}
+
+fn protections(vm: &VmRow) -> [Sample; 3] {
+    [("ha", vm.ha), ("backup", vm.has_backup), ("replica", vm.has_replica)]
+        .map(|(by, is_protected)| of_vm(vm, is_protected.into()).with("by", by))
 }
 
 fn of_expected(diagnosis: &Diagnosis, value: Value) -> Vec<Sample> {

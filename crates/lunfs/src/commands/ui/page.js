@@ -81,7 +81,10 @@ function render() {
   show("space", [status.space, status.room, status.hosts.map((host) => host.device_size), model.surveyText], views.space);
   show("latency", [second, status.started_ms, model.pointed], () => views.latency(model, point));
   show("users", [users, [...model.traffic.values()].map((it) => it.rates)], views.users);
-  byId("ha").parentElement.hidden = !status.ha?.summary.workloads.length;
+  byId("vms").parentElement.hidden = !diagnosis?.vms?.length;
+  show("vms", [Math.floor(second / 60), diagnosis?.vms, diagnosis?.vm_notes], safety.vms);
+  show("vm-count", diagnosis?.vms, safety.vmCount);
+  byId("ha").parentElement.hidden = safety.commands(model).length === 0;
   show("ha", status.ha, safety.ha);
   const expected = [Math.floor(second / 10), model.mount, views.reportOf(model, model.point)?.expected];
   show("backups", expected, safety.backups);
@@ -152,7 +155,7 @@ function signsOf(status, failure) {
   if (!status) return JSON.stringify(failure?.state);
   const { pool_full, lease_expired, damage, scrub, paths, holds, ha, space, waits, hosts, jobs } = status;
   const states = [hosts.map((host) => [host.state, host.is_silent]), jobs?.map((job) => job.state)];
-  return JSON.stringify([pool_full, lease_expired, damage, scrub, paths, holds, ha?.summary.problems, space?.fullness, waits?.length, states]);
+  return JSON.stringify([pool_full, lease_expired, damage, scrub, paths, holds, ha?.summary.problems, ha?.summary.workloads, space?.fullness, waits?.length, states]);
 }
 
 // Asks for the diagnosis of `lunfs status`, if that is due. No poll waits for it.

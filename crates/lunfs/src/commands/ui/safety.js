@@ -1,14 +1,47 @@
-// The parts of the page about what survives a loss: workloads under HA, backups, replicas and pools.
+// The parts of the page about what survives a loss: VMs, commands under HA, backups, replicas and pools.
 
 import { age, cell, count, el, empty, name, pill } from "./draw.js";
 import { TONES, reportOf } from "./views.js";
 
-export function ha({ status }) {
-  const tones = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
-  const state = (workload) => (status.ha.is_running || status.ha.is_read ? workload.state : "unknown");
-  return [el("table", "", (status.ha?.summary.workloads ?? []).map((workload) => el("tr", "",
-    cell("fit", pill(tones[state(workload)] ?? "info", state(workload))),
-    cell("", name(workload.name), " ", el("small", "", workload.kind)),
+const RUN_STATES = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
+const VM_TITLES = ["VM", "State", "Machine", "Attachment", "HA", "Backup", "Replica", "Attention"];
+const runState = (state) => pill(RUN_STATES[state] ?? "info", state);
+
+// Those that need attention come first.
+export function vms({ diagnosis, status }) {
+  const no = () => el("span", "dim", "no");
+  const protection = (isExpected, ms) => (ms ? age(ms, status.now_ms) : isExpected ? "not yet" : no());
+  const row = (vm) => el("tr", "",
+    cell("", name(vm.name), " ", vm.title && el("small", "", name(vm.title))),
+    cell("fit", runState(vm.state)),
+    cell("fit", name(vm.machines.join(", "))),
+    cell("fit dim", vm.attachments.join(", ")),
+    cell("fit", vm.ha ? "yes" : no()),
+    cell("fit", protection(vm.has_backup, vm.last_backup_ms)),
+    cell("fit", protection(vm.has_replica, vm.last_replica_ms)),
+    cell("text", name(vm.attention.join("; "))));
+  const sorted = (diagnosis?.vms ?? []).toSorted((a, b) => (b.attention.length > 0) - (a.attention.length > 0));
+  const titles = el("tr", "", VM_TITLES.map((title) => el("th", "", title)));
+  return [el("table", "", titles, sorted.map(row)), ...(diagnosis?.vm_notes ?? []).map(empty)];
+}
+
+export function vmCount({ diagnosis }) {
+  const all = diagnosis?.vms ?? [];
+  const number = (test) => all.filter(test).length;
+  return [[
+    `${number((vm) => vm.state === "running")} of ${all.length} running`,
+    `${number((vm) => !vm.has_backup && !vm.has_replica)} without backup or replica`,
+    `${number((vm) => vm.attention.length > 0)} to look at`,
+  ].join(" \u00b7 ")];
+}
+
+export const commands = ({ status }) => (status.ha?.summary.workloads ?? []).filter(({ kind }) => kind !== "domain");
+
+export function ha(model) {
+  const isKnown = model.status.ha?.is_running || model.status.ha?.is_read;
+  return [el("table", "", commands(model).map((workload) => el("tr", "",
+    cell("fit", runState(isKnown ? workload.state : "unknown")),
+    cell("", name(workload.name)),
     cell("fit", workload.host && name(workload.host)),
     cell("text dim", workload.error && name(workload.error)))))];
 }

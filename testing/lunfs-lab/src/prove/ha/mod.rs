@@ -6,6 +6,7 @@ pub mod machine;
 pub mod pool;
 pub mod recipes;
 pub mod sites;
+pub mod state;
 pub mod tokens;
 pub mod vhost;
 

@@ -32,7 +32,8 @@ exec nsenter --mount --uts --target "$(cat "$2.pid")" sh -c "cd '$PWD'; $3""#;
 /// The end of the UEFI variables is unused.
 const VARIABLES: &str = r"file=$(virsh dumpxml db | sed -n 's,.*<nvram.*>\(.*\)</nvram>,\1,p')";
 
-fn domain(world: &World, seed: u64) -> Result<String> {
+/// The guest `db`, with the disks `db` and `data`.
+pub(super) fn domain(world: &World, seed: u64) -> Result<String> {
     let xml = libvirt::domain(world, &vm::boot_images(world, &[])?, "db", seed);
     let xml = xml
         .replace("machine='pc'", "machine='q35'")
@@ -50,7 +51,12 @@ fn boot(world: &World, name: &'static str, setup: &str) -> Result<Machine> {
 
 /// Starts a guest with a line of shell. It must find at least this record, and this many earlier
 /// boots in its TPM. Returns a later record.
-fn verify_boot(world: &World, machine: &Machine, line: &str, wanted: [u64; 2]) -> Result<u64> {
+pub(super) fn verify_boot(
+    world: &World,
+    machine: &Machine,
+    line: &str,
+    wanted: [u64; 2],
+) -> Result<u64> {
     fs::write(world.path("logs/db.console"), "")?;
     print!("{}", machine.run(line)?);
     let [durable] = wait_for_records(world, ["db"]).context(line.to_owned())?;

@@ -61,7 +61,7 @@ impl Container {
             fs::create_dir_all(dir.join(name))?;
         }
         let console = File::options().create(true).append(true).open(dir.join("shared/console"))?;
-        let cgroup = new_cgroup()?;
+        let cgroup = new_cgroup(&dir.file_name().unwrap_or_default().to_string_lossy())?;
         let unshare = shell::command("sh", ["-ec", UNSHARE])
             .arg(&cgroup)
             .args([BOOT, "boot"])
@@ -142,12 +142,13 @@ impl Drop for Container {
 }
 
 /// Creates a cgroup below that of this process.
-fn new_cgroup() -> Result<PathBuf> {
+fn new_cgroup(name: &str) -> Result<PathBuf> {
     let arguments = ["--noheadings", "--first-only", "--types=cgroup2", "--output=TARGET"];
     let mount = shell::output(&mut shell::command("findmnt", arguments)).context("no cgroup2")?;
     let groups = fs::read_to_string("/proc/self/cgroup")?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/")).context("no cgroup2")?;
-    let dir = Path::new(mount.trim()).join(own).join(format!("lunfs-prove-{}", std::process::id()));
+    let name = format!("lunfs-prove-{}-{name}", std::process::id());
+    let dir = Path::new(mount.trim()).join(own).join(name);
     notes::add(Kind::Cgroup, &dir.to_string_lossy());
     fs::create_dir(&dir).with_context(|| dir.display().to_string())?;
     Ok(dir)

@@ -12,6 +12,7 @@
 //! workloads of HA.
 
 mod container;
+pub mod first_cluster;
 mod guest;
 mod install;
 mod running;

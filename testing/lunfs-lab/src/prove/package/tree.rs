@@ -29,6 +29,19 @@ apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe
 apt-get clean
 ";
 
+const FETCH_LIBVIRT: &str = r"
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq
+apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io \
+    libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils
+apt-get clean
+";
+
+/// The root directory of Debian 13 with libvirt.
+pub fn with_libvirt() -> Result<PathBuf> {
+    install(packages::dir("debian-trixie-libvirt"), "trixie", FETCH_LIBVIRT)
+}
+
 /// The root directory of `release`, with QEMU and a kernel.
 pub fn get(release: &str) -> Result<PathBuf> {
     install(packages::dir(&format!("debian-{release}")), release, FETCH)

@@ -1,5 +1,6 @@
 //! `vm-kinds`: each kind of VM goes through an import, a second import, HA with a failover, a
-//! backup, a restore and a drain, under Debian's libvirt. A new kind is one more row of [`KINDS`].
+//! backup, a restore, a drain and the commands of `lunfs vm`, under Debian's libvirt. A new kind is
+//! one more row of [`KINDS`].
 //!
 //! The VMs have no system. QEMU's monitor writes to their disks in place of a guest. It cannot
 //! reach a disk on vhost-user-blk, which `dd` writes instead.
@@ -114,6 +115,12 @@ const RESTORE: &str = r#"to=/run/ds3/restored-$dir; lunfs backup restore "$n" --
 sed "/<uuid>/d; /<title>/d; s/<name>.*</<name>copy</" $to/*.xml | virsh define /dev/stdin
 n=copy; virsh start copy; has 1; [ $(disks | grep -vc $to) = 0 ]"#;
 
+/// It runs before, and is stopped afterwards. Its clone `$n` then runs, as of the snapshot.
+const SNAPSHOT_AND_CLONE: &str = r#"lunfs vm add "$n"; lunfs vm snapshot create "$n" one; mark 4
+lunfs vm snapshot create "$n" two; lunfs vm snapshot list "$n" | grep one
+lunfs ha stop --force "$n"; lunfs vm snapshot rollback "$n" one; lunfs vm snapshot delete "$n" two
+lunfs vm clone "$n" clone-$dir --keep-tpm; n=clone-$dir; virsh start $n; has 3; mark 5"#;
+
 impl Kind {
     /// Runs a script on a machine, in which `$n` is its name.
     fn run(&self, machine: &Machine, script: &str) -> Result<String> {
@@ -192,6 +199,33 @@ fn drain(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
+/// Rolls each VM back, and clones it. Then deletes all, after which only shared files are left.
+fn manage(machine: &Machine) -> Result<()> {
+    for kind in &KINDS {
+        let end = "virsh destroy $n; lunfs vm delete $n --yes";
+        kind.run(machine, &format!("{SNAPSHOT_AND_CLONE}\n{}\n{end}", kind.check))?;
+    }
+    for_each(machine, "lunfs ha start \"$n\"")?;
+    verify(machine, 3)?;
+    print!("{}", machine.run("lunfs vm list")?);
+    for_each(
+        machine,
+        "lunfs vm list | grep -F \"$n \" | grep running; lunfs ha stop --force \"$n\"",
+    )?;
+    for_each(machine, "lunfs vm delete \"$n\" --yes")?;
+    let files = "find /run/ds? -name .lunfs -prune -o -name 'restored-*' -prune -o -type f -print";
+    let left = machine.run(files)?;
+    let stays = |file: &str| {
+        [".xml", "tools.iso"].iter().any(|end| file.ends_with(end))
+            || file.contains("vmware-shared")
+    };
+    ensure!(
+        left.lines().all(stays) && left.contains("vmware-shared"),
+        "the deletions have left {left}"
+    );
+    machine.run("[ -e /run/ds1/tools.iso -a -z \"$(virsh list --all --name)\" ]").map(drop)
+}
+
 /// Runs the scenario.
 pub fn run(params: &Params) -> Result<Measurement> {
     let tree = libvirt::packages()?;
@@ -235,7 +269,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     wait_for_all_of(&second, "/run/ds2", |host| host == "m2")?;
     verify(&second, 3)?;
     import_again(&second)?;
-    for_each(&second, "lunfs ha stop --force \"$n\"")?;
+    manage(&second)?;
     wait_until("clean volumes", || {
         Ok(second.run("for n in 1 2 3; do lunfs check /run/ds$n; done").is_ok())
     })?;
@@ -243,7 +277,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     world.done();
     Ok(Measurement {
         measured: format!("{} VMs have kept their disks and their state", KINDS.len()),
-        bound: "through two imports, a failover, a restore and a drain".into(),
+        bound: "through two imports, a failover, a restore, a drain, a rollback and a clone".into(),
         passed: true,
     })
 }

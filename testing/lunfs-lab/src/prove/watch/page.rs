@@ -3,11 +3,13 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt as _;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::json;
+use xtask::{root, shell};
 
 use super::browser::Browser;
 use super::{Load, MIB, create_disks, lunfs_in, serve};
@@ -17,6 +19,8 @@ use crate::prove::{Measurement, Params, median, wait_until};
 
 /// The default of `--rounds`.
 pub const ROUNDS: u32 = 10;
+const DEFINED: &str = "/etc/libvirt/qemu";
+const RUNNING: &str = "/run/libvirt/qemu";
 /// Seconds.
 const SHOWN_WITHIN: f64 = 3.0;
 /// Markup, a right-to-left override, and a byte that is not UTF-8; and how that must be shown.
@@ -31,7 +35,8 @@ const EXPECTED_TREE: &str = "templates/debian.raw -@base --vms/web1.raw --vms/we
 /// Watches the volume from one host, and kills the other one repeatedly.
 pub fn run(params: &Params) -> Result<Measurement> {
     // The outcome of backups belongs to the machine.
-    in_memory(&["/run/lunfs", "/var/lib/lunfs", "/etc/lunfs"])?;
+    in_memory(&["/run/lunfs", "/var/lib/lunfs", "/etc/lunfs", "/run/lunfs-vms"])?;
+    in_memory(&["/etc/libvirt", "/run/libvirt"])?;
     let mut world = World::new("ui", params.is_slice)?;
     world.format_image("8G")?;
     let own = world.mount("node1")?;
@@ -43,6 +48,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     check_disks(&mut browser, &own)?;
     check_backups(&world, &own, &mut browser)?;
     check_replica_and_space(&world, &own, &mut browser)?;
+    let guests = check_vms(&world, &own, &mut browser)?;
     let (mut after_kill, mut after_takeover) = (Vec::new(), Vec::new());
     for round in 1..=params.rounds.unwrap_or(ROUNDS) {
         let [kill, takeover] = kill_other_host(&world, &own, &mut browser, round, params.seed)?;
@@ -53,7 +59,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
         after_takeover.push(takeover);
     }
     take_pictures(&mut browser)?;
-    drop(loads);
+    check_many_vms(&own, &mut browser)?;
+    drop((loads, guests));
     check_failures(&mut browser, &own)?;
     world.unmount(own)?;
     browser.wait_for("#notices", "Not mounted")?;
@@ -127,6 +134,50 @@ fn check_replica_and_space(world: &World, own: &Host, browser: &mut Browser) -> 
     browser.wait_for("#space", "MiB in snapshots")?;
     File::options().write(true).open(world.path("volume.img"))?.set_len(12 << 30)?;
     browser.wait_for("#space", "Room to grow by 4 GiB").map(drop)
+}
+
+/// Writes libvirt's file of a domain with one disk.
+fn write_domain(dir: &str, name: &str, disk: &str) -> Result<()> {
+    let disk = format!("<disk type='file'><source file='{disk}'/></disk>");
+    let xml = format!("<domain><name>{name}</name><devices>{disk}</devices></domain>");
+    fs::create_dir_all(dir)?;
+    Ok(fs::write(format!("{dir}/{name}.xml"), xml)?)
+}
+
+/// Three domains, of which `db` has a backup. Returns the processes that stand for their QEMUs,
+/// and that end with their input.
+fn check_vms(world: &World, own: &Host, browser: &mut Browser) -> Result<Vec<Child>> {
+    let mut guests = Vec::new();
+    for (name, export) in [("db", "/run/lunfs-disks"), ("web1", "/run/lunfs-disks"), ("web2", "")] {
+        let disk = format!("{export}{}/vms/{name}.raw", own.point.display());
+        write_domain(DEFINED, name, &disk)?;
+        if export.is_empty() {
+            continue;
+        }
+        write_domain(RUNNING, name, &disk)?;
+        let mut sh = shell::command("sh", ["-c", "read line", &format!("guest={name},")]);
+        let guest = sh.stdin(Stdio::piped()).spawn()?;
+        fs::write(format!("{RUNNING}/{name}.pid"), guest.id().to_string())?;
+        guests.push(guest);
+    }
+    let stand_ins = root().join("crates/lunfs/tests/vms");
+    let path = format!("{}:{}", stand_ins.display(), std::env::var("PATH")?);
+    let mut backup = world.lunfs(["backup", "create", "--domain", "db", "--monitor", "36h"]);
+    shell::output(backup.env("PATH", path).current_dir(world.path("")))?;
+    lunfs_in(world, own, "vm list")?;
+    browser.wait_for("#vm-count", "2 of 3 running \u{b7} 2 without backup")?;
+    browser.wait_for("#vms", "web2.raw bypasses the exports")?;
+    Ok(guests)
+}
+
+fn check_many_vms(own: &Host, browser: &mut Browser) -> Result<()> {
+    for number in 4..=300 {
+        let export = if number % 100 == 0 { "" } else { "/run/lunfs-disks" };
+        let disk = format!("{export}{}/vms/app{number}.raw", own.point.display());
+        write_domain(DEFINED, &format!("app{number:03}"), &disk)?;
+    }
+    browser.wait_for("#vm-count", "of 300 running")?;
+    browser.screenshot(&crate::work_dir("prove")?.join("ui-300-vms.png"))
 }
 
 /// Returns the seconds until the page shows the takeover: from the kill, and from its end.

@@ -125,7 +125,12 @@ fn a_copy_gets_the_socket_of_its_own_disk_or_else_its_file_export() {
     let original = switched(DOMAIN);
     let copy = |path: &str| {
         let disks = vec![NewDisk { named: Some("/m/a, b"), stored_as: None, path: path.into() }];
-        Xml::parse(&original).unwrap().of_copy(&NewFiles { disks, variables: None, tpm: None })
+        Xml::parse(&original).unwrap().of_copy(&NewFiles {
+            disks,
+            variables: None,
+            tpm: None,
+            keeps_shared: false,
+        })
     };
     assert_eq!(copy("/n/c"), original.replace("/m/a, b", "/n/c"));
     let long = "/n".repeat(46);

@@ -42,11 +42,8 @@ END
 "#;
 
 const START_VMS: &str = r#"
-echo "$lun $dir lunfs _netdev,nofail 0 0" >>/etc/fstab
-mkdir $dir
 systemctl enable --no-reload vm lunfs-ha
-systemctl daemon-reload
-mount $dir
+lunfs setup $lun $dir --yes
 for number in 1 2; do lunfs disk create $dir/$number.raw --size ${mb}M; done
 echo "nbd $dir/1.raw --socket /run/vm.sock" >>/etc/lunfs/exports
 lunfs export all

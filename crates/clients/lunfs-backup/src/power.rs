@@ -24,7 +24,12 @@ fn order_ha(words: &[&str]) -> Result<()> {
 
 /// Makes HA take the definition that this machine has now, whichever it has stored.
 pub fn redefine(name: &str) -> Result<()> {
-    if is_under_ha(name)? { order_ha(&["add", "--redefine", name]) } else { Ok(()) }
+    if is_under_ha(name)? { order_ha(&["add", "--redefine", "--stopped", name]) } else { Ok(()) }
+}
+
+/// Puts a domain under HA, which neither starts nor stops it for that.
+pub fn put_under_ha(name: &str) -> Result<()> {
+    order_ha(&["add", "--stopped", name])
 }
 
 /// Starts a VM.

@@ -1,4 +1,5 @@
-//! What a recovery point holds of a VM besides its disks, and what becomes of that at another site.
+//! What a recovery point or a snapshot of a VM holds besides its disks, and what becomes of that at
+//! another site.
 
 use std::path::Path;
 
@@ -21,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use crate::manifest::{CONFIG, DEFINITION, Definition, Stored};
 use crate::placement::{self, Beside};
 
-/// A VM as the site that sends it has it.
+/// A VM as it was at a snapshot.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct ReplicatedVm {
+pub struct SavedVm {
     /// What it has besides its disks.
     pub definition: Definition,
-    /// How that names the disk of each replica.
+    /// How that names each disk.
     pub disks: Vec<Stored>,
 }
 
@@ -43,7 +44,7 @@ fn is_there(path: &str) -> bool {
     series::real(decode(path).as_ref()).is_ok_and(|real| real.exists())
 }
 
-impl ReplicatedVm {
+impl SavedVm {
     /// The form in which a recovery point stores it.
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut packed = GzEncoder::new(Vec::new(), Compression::default());
@@ -52,7 +53,7 @@ impl ReplicatedVm {
     }
 
     /// The VM of the point whose first disk this is, if it has one.
-    pub fn of_point(first: &Disk, snapshot: &str) -> Result<Option<ReplicatedVm>> {
+    pub fn of_point(first: &Disk, snapshot: &str) -> Result<Option<SavedVm>> {
         let packed = points::definition(first, snapshot)?;
         let unpack = || {
             let mut text = Vec::new();
@@ -68,7 +69,8 @@ impl ReplicatedVm {
         if self.definition.vmid.is_some() { CONFIG } else { DEFINITION }
     }
 
-    fn text(&self) -> Result<&str> {
+    /// Its XML or its configuration.
+    pub fn text(&self) -> Result<&str> {
         self.definition.text(self.key())?.context("the VM has no definition")
     }
 
