@@ -122,7 +122,7 @@ impl Action {
     /// Restarts those of these services that run.
     pub fn restart(verb: &str, services: &[&str]) -> Action {
         // systemctl fails for a name that it does not know, but not for such a pattern.
-        let patterns = Vec::from_iter(services.iter().map(|name| format!("{name}.servic[e]")));
+        let patterns = Vec::from_iter(services.iter().map(|name| format!("{name}*.service")));
         let patterns = patterns.iter().map(String::as_str);
         Action::run(&Vec::from_iter(["systemctl", verb].into_iter().chain(patterns)))
     }

@@ -149,7 +149,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         if fs::metadata(&source).is_ok_and(|stats| !stats.is_file()) {
             sharing::print_fence(&superblock, &array);
         }
-        outln!("next: lunfs mount {} DIR", source.display());
+        outln!(
+            "next: lunfs mount {0} DIR, or on each server: lunfs setup {0} DIR",
+            source.display()
+        );
     }
     warn_if_overcommitted(&source);
     Ok(ExitCode::SUCCESS)

@@ -189,7 +189,14 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         Options { extract: Some(name), output: Some(to), json, .. } => {
             files::extract(&*open(name)?, to, pace, *json)?;
         }
-        _ => return run_on_vms(options, origins),
+        _ => {
+            let result = run_on_vms(options, origins);
+            // Other machines learn of the VMs now. After a failure they do from the timer.
+            if options.register {
+                drop(lunfs_vm::census::refresh());
+            }
+            return result;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

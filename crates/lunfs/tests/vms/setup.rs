@@ -46,7 +46,10 @@ fn a_setup_shows_its_plan_is_repeated_after_a_failure_and_is_undone() {
         grep -x \"shared_filesystems = . .$PWD/c., ./run/lunfs-disks.,. # lunfs\" \
             /etc/libvirt/qemu.conf"
     ));
+    // As after a boot. HA took such a pool for inactive, and started none of its domains.
+    machine.ok("mv /run/libvirt/storage/a.xml .; echo a >active-pools");
     assert_eq!(machine.json(SETUP)["changed"], false);
+    machine.ok("mv a.xml /run/libvirt/storage; rm active-pools");
     machine.ok(&format!(
         "unset RESTIC_REPOSITORY RESTIC_PASSWORD; lunfs backup init --save --repo $PWD/nas
         never lunfs backup init --save --repo $PWD/other; lunfs backup list

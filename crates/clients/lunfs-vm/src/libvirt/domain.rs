@@ -41,7 +41,7 @@ pub struct Domain {
 pub(super) fn virsh(arguments: &[&str], input: &str) -> Result<String> {
     let limit = match arguments[0] {
         "migrate" => "6h",
-        "hostname" => "10s",
+        "hostname" | "pool-list" => "10s",
         _ => command::LIMIT,
     };
     let output = command::output(limit, &[&VIRSH, arguments].concat(), input)?;

@@ -37,9 +37,15 @@ fn definition(name: &str) -> Result<Option<String>> {
     [ACTIVE, DEFINED].iter().find_map(in_dir).transpose()
 }
 
-/// Whether a storage pool has been started.
+/// Whether a storage pool is active. One whose directory exists when libvirt starts, as after each
+/// boot, is so without a file that says it.
 pub fn is_active(name: &str) -> Result<bool> {
-    Ok(read(format!("{ACTIVE}/{name}.xml"))?.is_some())
+    if read(format!("{ACTIVE}/{name}.xml"))?.is_some() {
+        return Ok(true);
+    }
+    let is_listed =
+        || Ok(virsh(&["pool-list", "--name"], "")?.lines().any(|line| line.trim_end() == name));
+    if definition(name)?.is_some() { is_listed() } else { Ok(false) }
 }
 
 /// Asks libvirt for the path of a volume.

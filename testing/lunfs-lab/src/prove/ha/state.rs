@@ -21,7 +21,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let first = libvirt::boot_with_tpm_user(&world, "m1", &tree, "tss")?;
     let second = libvirt::boot_with_tpm_user(&world, "m2", &tree, "tss")?;
     first.run(
-        "truncate -s 64M /run/ds1/db /run/ds1/data /run/ds1/seed.iso; virsh define domain.xml",
+        "chown tss /var/lib/swtpm-localca
+        truncate -s 64M /run/ds1/db /run/ds1/data /run/ds1/seed.iso; virsh define domain.xml",
     )?;
     let early = verify_boot(&world, &first, "virsh start db", [0, 0])?;
     let add = "virsh destroy db; lunfs vm add db --ha; lunfs ha start db";
