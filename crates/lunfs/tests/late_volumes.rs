@@ -15,6 +15,7 @@ shift 3
 case $1 in
 domstate) cat state.$3 2>/dev/null || echo 'shut off (failed)' ;;
 start) [ $3 != broken ]; echo 'running (booted)' >state.$3; echo $3 >>calls ;;
+pool-list) ;;
 pool-*) cp /etc/libvirt/storage/$3.xml /run/libvirt/storage; echo $1:$3 >>calls ;;
 esac
 "#;

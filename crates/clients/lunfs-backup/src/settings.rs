@@ -58,6 +58,11 @@ impl Settings {
             format!("{REPOSITORY}='{location}'\n{PASSWORD}={}\n", hex(&random_bytes::<24>()));
         let dir = Path::new(FILE).with_file_name("");
         fs::create_dir_all(&dir)?;
+        require!(
+            !Path::new(FILE).try_exists()?,
+            Exists,
+            "{FILE} has the password of a repository already; nothing was done"
+        );
         let file = fs::File::options().write(true).create_new(true).mode(0o600).open(FILE);
         let mut file = file.with_context(|| format!("cannot create {FILE}; nothing was done"))?;
         // First: after a crash in between, no repository has a password that nobody knows.

@@ -428,7 +428,7 @@ pub fn run(settings: &Settings) -> Result<()> {
         errln!("{}; {}", loss.what, loss.advice);
         findings.push(loss);
     }
-    let text = format!("{disks} disks need a backup; {} findings", findings.len());
+    let text = format!("{disks} disks read from a backup; {} findings", findings.len());
     settings.print(&Watched { disks, findings: findings.clone() }, &text);
     let is_bad = |finding: &Finding| {
         finding.is_critical() || matches!(finding.code, Code::Unchecked | Code::Lost)

@@ -55,7 +55,7 @@ fn ensure_unused_on(
         domains.is_empty(),
         Busy,
         "a domain of host {host} names it without an export, and would not find it after a move: \
-         {}. Use `lunfs libvirt-xml`, or --force-domain",
+         {}. Run `lunfs vm add` for it there, or add --force-domain",
         domains.join(", ")
     );
     Ok(())

@@ -46,7 +46,11 @@ fn write(dir: &str, name: &str, text: &str) -> Result<()> {
         return Ok(());
     }
     let write = |()| replace(&path, text.as_bytes(), Outlives::Boot).map(drop);
-    fs::create_dir_all(dir).and_then(write).with_context(|| format!("cannot write to {dir}"))
+    // The agent and a command may write at once, and one of them then loses its new file.
+    fs::create_dir_all(dir)
+        .and_then(write)
+        .or_else(|_| write(()))
+        .with_context(|| format!("cannot write to {dir}"))
 }
 
 /// The mount point of another volume whose domain has this name on this machine.

@@ -200,7 +200,24 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
     for seen in sightings(reports, survey, is_fresh) {
         by_vm.entry((&seen.vm.name, &seen.vm.uuid)).or_default().push(seen);
     }
-    let mut vms = Vec::from_iter(by_vm.values().map(|all| row_of(all)));
+    let mut writers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for vm in by_vm.values().flatten().map(|seen| seen.vm) {
+        for path in &vm.exclusive {
+            writers.entry(path).or_default().insert((&vm.uuid, &vm.name));
+        }
+    }
+    let mut vms = Vec::new();
+    for all in by_vm.values() {
+        let mut row = row_of(all);
+        let own = all[0].vm;
+        // virt-clone makes such a pair.
+        let mut rivals =
+            own.exclusive.iter().flat_map(|path| writers[path].iter().map(move |vm| (path, vm)));
+        let rival = rivals.find(|(_, (uuid, _))| **uuid != own.uuid);
+        let remark = rival.map(|(path, (_, name))| format!("{name} writes {path} too"));
+        row.attention.splice(..0, remark);
+        vms.push(row);
+    }
     for agent in reports.iter().filter_map(|report| report.facts()?.watch.ha.as_ref()) {
         let is_vm = |workload: &&Workload| {
             workload.kind == "domain" && workload.state != WorkloadState::Dormant

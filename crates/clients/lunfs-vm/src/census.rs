@@ -78,11 +78,16 @@ fn using(files: &[File], sockets: &[String]) -> KnownVm {
 /// A domain with this XML.
 pub fn of_xml(text: &str) -> Result<KnownVm> {
     let xml = Xml::parse(text)?;
+    let files = xml.files();
+    let written = files.iter().filter(|file| file.is_written || file.role.is_state());
+    let shareable = Vec::from_iter(xml.shareable_files());
+    let exclusive = written.filter_map(File::path).filter(|path| !shareable.contains(path));
     Ok(KnownVm {
+        exclusive: exclusive.map(Into::into).collect(),
         name: xml.name().unwrap_or_default().into(),
         uuid: xml.uuid(),
         overlays: xml.overlays().map(Into::into).collect(),
-        ..using(&xml.files(), &Vec::from_iter(xml.vhost_disks().map(String::from)))
+        ..using(&files, &Vec::from_iter(xml.vhost_disks().map(String::from)))
     })
 }
 
@@ -98,6 +103,7 @@ fn of_domain(name: &str) -> Result<Option<KnownVm>> {
             vm.remarks.push("its next start changes that".into());
         }
         vm.files.extend(next.files);
+        vm.exclusive.extend(next.exclusive);
         vm.overlays.extend(next.overlays);
     }
     Ok(Some(KnownVm { is_running, ..vm }))

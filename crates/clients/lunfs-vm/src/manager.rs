@@ -47,7 +47,8 @@ pub struct NewVm {
     pub task: String,
     /// Its XML or its configuration.
     pub definition: String,
-    /// For libvirt: the attachment of its disks. `None`: the fastest that works on this machine.
+    /// For libvirt: the attachment of its disks. `None`: the one that they have, or else the
+    /// fastest that works on this machine.
     pub attachment: Option<Preferred>,
     /// For Proxmox VE: the drives that only it can create, each as a key and a value.
     pub new_drives: Vec<(String, String)>,

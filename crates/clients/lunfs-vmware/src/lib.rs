@@ -29,7 +29,7 @@ pub const KEYS_MAX: usize = 65_536;
 pub const FILE_NAME_MAX: usize = 1024;
 /// The most disks of a VM.
 pub const DISKS_MAX: usize = 256;
-/// The most network cards of a VM.
+/// The most NICs of a VM.
 pub const NICS_MAX: usize = 32;
 /// The most CPUs of a VM.
 pub const CPUS_MAX: u32 = 1024;

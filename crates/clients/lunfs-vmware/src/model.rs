@@ -49,7 +49,7 @@ pub struct Vm {
     pub boot_disk: usize,
     /// The number of CD drives.
     pub cd_drives: usize,
-    /// The network cards, in order.
+    /// The NICs, in order.
     pub nics: Vec<Nic>,
     /// Settings and devices that an import does not keep.
     pub lost: Vec<String>,
@@ -188,7 +188,7 @@ impl Controller {
     }
 }
 
-/// A network card.
+/// A NIC.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Nic {
     /// A unicast address, in lower case with colons.
@@ -362,7 +362,7 @@ impl Vm {
     /// Fails if it is beyond the limits of this crate.
     pub fn check(&self) -> Result<()> {
         ensure!(self.disks.len() <= DISKS_MAX, "the VM has more than {DISKS_MAX} disks");
-        ensure!(self.nics.len() <= NICS_MAX, "the VM has more than {NICS_MAX} network cards");
+        ensure!(self.nics.len() <= NICS_MAX, "the VM has more than {NICS_MAX} NICs");
         ensure!((1..=CPUS_MAX).contains(&self.cpus), "the VM must have 1 to {CPUS_MAX} CPUs");
         ensure!(
             (1 << 20..=MEMORY_MAX).contains(&self.memory),

@@ -78,8 +78,8 @@ pub struct Options {
     /// With --vmid: the storage of Proxmox VE whose path is --to
     #[arg(long, value_name = "ID", requires = "vmid")]
     storage: Option<String>,
-    /// The bridge and VLAN for the cards in a network of VMware, or for all others; can be
-    /// repeated. Other cards stay down [default for one VM with one network: libvirt's network
+    /// The bridge and VLAN for the NICs in a network of VMware, or for all others; can be
+    /// repeated. Other NICs stay down [default for one VM with one network: libvirt's network
     /// `default`, or vmbr0]
     #[arg(long, value_name = "[NETWORK=]BRIDGE[,tag=VLAN]", requires = "to")]
     bridge: Vec<String>,
@@ -98,7 +98,7 @@ pub struct Options {
     #[arg(long, value_name = "VM", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "")]
     new_tpm: Vec<String>,
-    /// Its disk controllers and network cards
+    /// Its disk controllers and NICs
     #[arg(long, value_enum, value_name = "KIND", default_value = "common", requires = "to")]
     devices: Hardware,
     /// Snapshot the disks, have virt-v2v install the virtio drivers in the guest, and give it
@@ -106,7 +106,7 @@ pub struct Options {
     #[arg(long, requires = "to", conflicts_with_all = ["devices", "instant"])]
     convert: bool,
     /// Copy what can be copied, also of a running VM, and make NAME-test from clones of that, with
-    /// its cards down. The import without this option then copies only the rest
+    /// its NICs down. The import without this option then copies only the rest
     #[arg(long, requires = "to", conflicts_with = "instant")]
     test: bool,
     /// With --test and --vmid: the ID of the test, or the first of several
@@ -159,7 +159,7 @@ pub struct Options {
 /// The value of `--devices`.
 #[derive(Clone, Copy, ValueEnum)]
 enum Hardware {
-    /// SATA or IDE, and cards of Intel, for which guests have drivers
+    /// SATA or IDE, and NICs of Intel, for which guests have drivers
     Common,
     /// Those that it had in VMware, as far as QEMU can boot with them
     Vmware,
@@ -298,7 +298,7 @@ impl Options {
         let mut unknown = Vec::from_iter(map.iter().flat_map(|mapping| &mapping.network));
         unknown.retain(|network| !parser.known.contains(network.as_str()));
         if !unknown.is_empty() {
-            errln!("no VM of the sources has a card in {unknown:?}; they have {:?}", parser.known);
+            errln!("no VM of the sources has a NIC in {unknown:?}; they have {:?}", parser.known);
         }
         if let Some(path) = &self.write_bridges {
             let text = parser.template(&map);

@@ -134,18 +134,19 @@ fn print(info: &Description) {
 
 /// What to say about a volume that lacks a feature.
 pub fn upgrade_advice(properties: &Properties) -> Option<&'static str> {
+    let has = |feature: &str| properties.features.iter().flatten().any(|name| name == feature);
     match properties.upgrade.as_ref()? {
-        UpgradeState::Available => {
-            Some(match properties.features.iter().flatten().any(|name| name == "subextents") {
-                true => {
-                    "available: after `lunfs upgrade`, disks can be anchored; 0.5.0 cannot mount it"
-                }
-                false => {
-                    "available: after `lunfs upgrade`, snapshots take less space; older versions \
-                      cannot mount it"
-                }
-            })
+        UpgradeState::Available if has("anchors") => {
+            Some("available: after `lunfs upgrade`, databases commit faster; 0.6.0 cannot mount it")
         }
+        UpgradeState::Available if has("subextents") => Some(
+            "available: after `lunfs upgrade`, disks can be anchored; older versions cannot \
+             mount it",
+        ),
+        UpgradeState::Available => Some(
+            "available: after `lunfs upgrade`, snapshots take less space; older versions cannot \
+             mount it",
+        ),
         UpgradeState::Begun => Some("begun; if it was interrupted, run `lunfs upgrade` again"),
         _ => None,
     }

@@ -166,7 +166,7 @@ fn a_file_that_a_domain_names_without_an_export_holds_up_no_other() {
     assert!(drain("").contains("qemu/vm.xml"));
     assert_eq!(one.ok("rm /etc/libvirt/qemu/vm.xml; files"), "a/d a/e a/f");
     let plan = drain("--dry-run");
-    assert!(plan.contains("/@p/f from") && plan.contains("libvirt-xml"), "{plan}");
+    assert!(plan.contains("/@p/f from") && plan.contains("vm add"), "{plan}");
     drain("");
     assert_eq!(one.ok("files"), "a/d a/e b/f");
     drain("--force-domain d");

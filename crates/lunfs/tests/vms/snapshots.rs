@@ -31,6 +31,16 @@ fn an_added_domain_has_exports_disks_and_its_state_on_the_volume() {
 }
 
 #[test_needs(fuse)]
+fn a_repeated_add_keeps_file_exports_and_a_copy_on_the_same_disks_is_named() {
+    let machine = Machine::new("vm-again");
+    assert_eq!(machine.ok(&format!("{VM} >&2; lunfs vm add vm")), "vm: its attachment is file");
+    // That is what virt-clone makes of a domain on vhost-user-blk.
+    machine.ok("sed 's,<name>vm<,<name>copy<,; s,<uuid>.,<uuid>x,' $(xml vm) >$(xml copy)");
+    machine.refused("lunfs vm add copy", "vm writes");
+    machine.ok("lunfs vm list | grep '^vm .*copy writes .*a/vm/d too'");
+}
+
+#[test_needs(fuse)]
 fn a_rollback_returns_all_disks_the_definition_and_the_state() {
     let machine = Machine::new("vm-rollback");
     machine.ok("lunfs format --size 256M b.img");
@@ -51,7 +61,10 @@ fn a_rollback_returns_all_disks_the_definition_and_the_state() {
         lunfs ha show vm | grep 1024");
     assert_eq!(machine.ok("state vm"), "variables keys");
 
-    machine.ok("lunfs vm snapshot rollback vm two; grep vm/f $(xml vm); never cmp e1 b/e");
+    machine.refused("lunfs vm snapshot rollback vm two", "vm/f was detached");
+    machine.ok(
+        "lunfs vm snapshot rollback vm two --with-detached; grep vm/f $(xml vm); never cmp e1 b/e",
+    );
     assert_eq!(machine.ok("state vm"), "newer newer");
     let listed = machine.json("lunfs vm snapshot delete vm one >&2; lunfs vm snapshot list vm");
     assert_eq!(listed["snapshots"].as_array().unwrap().len(), 1, "{listed}");
@@ -118,6 +131,7 @@ fn a_restore_registers_its_domain_as_an_add_would() {
         "[ ! -e a/new/d ]; lunfs vm delete vm --yes; {restore}; cmp d1 a/new/d; on vm; off vm"
     ));
     assert_eq!(machine.ok("state vm"), "variables keys");
+    machine.ok("lunfs vm delete vm --yes | grep delete.*new/vm.xml");
 }
 
 #[test_needs(fuse)]

@@ -42,6 +42,8 @@ pub struct KnownVm {
     pub files: BTreeSet<String>,
     /// Those of them that are disks which it writes.
     pub disks: BTreeSet<String>,
+    /// Those of them that no other VM may write: its state, and its unshareable disks.
+    pub exclusive: BTreeSet<String>,
     /// Those of them whose headers may name further files.
     pub overlays: BTreeSet<String>,
     /// Its definition cannot be read, so it may use any file.

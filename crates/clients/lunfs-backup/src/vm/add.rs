@@ -5,7 +5,7 @@ use lunfs_api::request;
 use lunfs_cli::backup::Add;
 use lunfs_cli::backup::output::AddedVm;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::require;
+use lunfs_client::failure::{refuse, require};
 use lunfs_rules::quoted;
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::{self, Domain, Xml};
@@ -35,6 +35,25 @@ fn convert_images(managed: &Managed, drives: &[(&File, Disk)]) -> Result<()> {
     Ok(())
 }
 
+/// Fails if another VM writes one of its disks or its state, as the original of a copy does that
+/// virt-clone has made of a domain with exports.
+fn ensure_sole_writer(managed: &Managed) -> Result<()> {
+    let own = census::of_xml(&managed.vm.definition)?;
+    let (survey, _unpublished) = census::refresh()?;
+    let elsewhere = survey.others.iter().flat_map(|(_, other)| &other.vms);
+    for other in survey.own.iter().chain(elsewhere).filter(|other| other.uuid != own.uuid) {
+        if let Some(path) = own.exclusive.intersection(&other.exclusive).next() {
+            refuse!(
+                Invalid,
+                "{} writes {path} too; nothing was done. If one of the two is meant as a copy, \
+                 undefine it without its storage, and use `lunfs vm clone`",
+                other.name
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Runs the command.
 pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) -> Result<()> {
     let managed = Managed::open(name, Task::Add)?;
@@ -55,6 +74,7 @@ pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) ->
         own.extend((!super::snapshots::is_shared(disk)?).then_some(disk));
     }
     managed.ensure_not_elsewhere(&own)?;
+    ensure_sole_writer(&managed)?;
     if !last_ran_here {
         managed.ensure_current_state().context("nothing was done")?;
     }

@@ -19,7 +19,7 @@ use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
 use lunfs_vm::libvirt::state::tpm_as_file;
 use lunfs_vm::libvirt::{ClonedDomain, Libvirt, TpmState, Xml};
 use lunfs_vm::proxmox::Task;
-use lunfs_vm::{Claim, Hypervisor as _, NewVm, Preferred, Role, census};
+use lunfs_vm::{Claim, Hypervisor as _, NewVm, Role};
 
 use super::managed::Managed;
 use super::snapshots::{self, Snapshot};
@@ -124,12 +124,9 @@ impl NewDomain<'_> {
         if self.options.keep_tpm {
             placement::replace_tpm(&definition, &saved.definition)?;
         }
-        // A file export was the choice of an administrator, or the only one.
-        let keeps_file = census::of_xml(saved.text()?)?.attachments.iter().eq(["file"]);
-        let attachment = keeps_file.then_some(Preferred::File);
         // Before the definition: after a crash in between, it would name files that are gone.
         lunfs_mover::points::sync(&self.disks)?;
-        Libvirt.define(&NewVm { name: name.clone(), definition, attachment, ..NewVm::default() })
+        Libvirt.define(&NewVm { name: name.clone(), definition, ..NewVm::default() })
     }
 
     /// Removes the new files, unless libvirt may have a domain that uses them.

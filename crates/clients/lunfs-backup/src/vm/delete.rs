@@ -34,6 +34,9 @@ use lunfs_vm::{Attachment, File, Role, existing};
 use super::managed::Managed;
 use super::snapshots::is_shared;
 
+/// A larger file is no definition.
+const DEFINITION_MAX: u64 = 1 << 20;
+
 /// Why a file stays. `None`: it is deleted. Fails if it should be, and cannot be now.
 fn why_kept(file: &File, path: &Path, users: &Users) -> Result<Option<String>> {
     if let Some(user) = users.user_of(path)? {
@@ -68,6 +71,24 @@ fn why_kept(file: &File, path: &Path, users: &Users) -> Result<Option<String>> {
     // For a plain file, that is the only question about its users.
     let operation = if history.is_some() { Operation::Delete } else { Operation::Start };
     disk.check(operation).map(|()| None)
+}
+
+/// The copies of its definition that an import or a restore has written beside its disks.
+fn stored_definitions(managed: &Managed) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for (_, disk) in managed.drives()?.iter().filter(|(file, _)| file.is_written) {
+        let dir = PathBuf::from(decode(&disk.shown())).with_file_name("");
+        for stem in [managed.vm.name.as_ref(), dir.file_name().unwrap_or_default()] {
+            let path = dir.join(stem).with_added_extension("xml");
+            let is_small = |found: fs::Metadata| found.is_file() && found.len() < DEFINITION_MAX;
+            let text =
+                path.symlink_metadata().is_ok_and(is_small).then(|| fs::read_to_string(&path));
+            // A file that cannot be read as its definition stays.
+            let uuid = text.and_then(|text| Some(Xml::parse(&text.ok()?).ok()?.uuid()));
+            all.extend((uuid.is_some() && uuid == managed.vm.uuid).then(|| encode(path)));
+        }
+    }
+    Ok(all)
 }
 
 /// The routines that are expected of a VM.
@@ -115,6 +136,9 @@ fn plan(managed: &Managed) -> Result<DeletedVm> {
             Some(why) => plan.kept.push(KeptFile { path, why }),
             None => plan.files.push(path),
         }
+    }
+    if needs_state.is_none() {
+        plan.files.extend(stored_definitions(managed)?);
     }
     // A domain may name a file twice.
     plan.files.retain(|path| plan.kept.iter().all(|kept| kept.path != *path));

@@ -36,7 +36,9 @@ pub fn run(command: &VmCommand, json: bool) -> Result<()> {
         VmCommand::Snapshot(SnapshotCommand::Delete { named, force }) => {
             return snapshots::delete(named, *force, json);
         }
-        VmCommand::Snapshot(SnapshotCommand::Rollback(named)) => rollback::run(named, json),
+        VmCommand::Snapshot(SnapshotCommand::Rollback { named, with_detached }) => {
+            rollback::run(named, *with_detached, json)
+        }
         VmCommand::Clone(options) => clone::run(options, json),
         VmCommand::Delete(options) => delete::run(options, json),
         VmCommand::Failover(options) => return failover::run(options, json),

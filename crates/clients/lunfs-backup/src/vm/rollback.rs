@@ -82,10 +82,7 @@ fn definition(managed: &Managed, snapshot: &Snapshot, saved: &SavedVm) -> Result
             Unsupported,
             "it had a SCSI device then that it lacks now"
         );
-        errln!(
-            "its drive {} does not return: the snapshot has left it out, and the VM has lost it",
-            file.key
-        );
+        errln!("its former drive {} stays detached, since the snapshot has left it out", file.key);
     }
     let text =
         Xml::parse(&text)?.without_drives(&Vec::from_iter(lost.iter().map(|file| &*file.key)));
@@ -159,7 +156,11 @@ fn set_marks(disks: &[Disk], name: Option<&str>) -> Result<()> {
 }
 
 /// Runs the command.
-pub fn run(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<()> {
+pub fn run(
+    NamedSnapshot { vm, name }: &NamedSnapshot,
+    with_detached: bool,
+    json: bool,
+) -> Result<()> {
     let managed = Managed::open(vm, Task::Rollback(name))?;
     managed.ensure_stopped()?;
     let unchanged = || format!("{vm} was not rolled back");
@@ -187,6 +188,14 @@ pub fn run(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<()>
     }
     check().and_then(|()| ensure_own(&managed, disks, &states)).with_context(unchanged)?;
     let mut detached = managed.drives()?;
+    for shown in disks.iter().map(Disk::shown).filter(|_| !with_detached) {
+        require!(
+            detached.iter().any(|(_, own)| own.shown() == shown),
+            Invalid,
+            "{shown} was detached from {vm} after that snapshot, and would lose its later changes \
+             too; nothing was done. --with-detached accepts that"
+        );
+    }
     let kept =
         Vec::from_iter(Xml::parse(&text)?.files().iter().filter_map(|file| file.existing().ok()?));
     detached.retain(|(_, disk)| kept.iter().all(|path| encode(path) != disk.shown()));

@@ -131,7 +131,8 @@ impl Snapshot {
         if let Some(defect) = &self.defect {
             refuse!(
                 Invalid,
-                "the snapshot {} is incomplete, since {defect}; nothing was done",
+                "the snapshot {0} is incomplete, since {defect}; nothing was done. `lunfs clone` \
+                 and `lunfs snapshot rollback` can use its parts, which are called DISK@{OF_VM}{0}",
                 self.name()
             );
         }
@@ -206,7 +207,7 @@ pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<
         require!(
             !has_snapshot(&disk, &full_name)?,
             Exists,
-            "{} has a snapshot {full_name} already; nothing was done",
+            "{}@{full_name} exists already; nothing was done",
             disk.shown()
         );
     }

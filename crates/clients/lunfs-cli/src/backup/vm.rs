@@ -72,7 +72,8 @@ impl From<Attachment> for Preferred {
 pub struct Add {
     /// The name of the domain
     pub vm: String,
-    /// How it reaches its disks [default: vhost-user-blk for each disk that loses nothing by it]
+    /// How it reaches its disks [default: file if its disks have only file exports; else
+    /// vhost-user-blk for each disk that loses nothing by it]
     #[arg(long, value_enum, value_name = "KIND")]
     pub attachment: Option<Attachment>,
     /// Also put it under HA. If it is shut off, it stays so until `lunfs ha start`
@@ -98,7 +99,13 @@ pub enum SnapshotCommand {
         vm: String,
     },
     /// Roll a stopped VM back. Changes since then are lost; later snapshots remain
-    Rollback(NamedSnapshot),
+    Rollback {
+        #[command(flatten)]
+        named: NamedSnapshot,
+        /// Also roll back the disks that were detached from the VM since, and attach them again
+        #[arg(long)]
+        with_detached: bool,
+    },
     /// Delete a snapshot; its clones remain
     #[command(visible_alias = "rm")]
     Delete {

@@ -42,7 +42,7 @@ pub struct Layout {
     pub(super) tpm: Option<PathBuf>,
     /// The disks, in the order of the VM.
     pub disks: Vec<PathBuf>,
-    /// The place of each network card.
+    /// The place of each NIC.
     pub connections: Vec<Connection>,
     /// The configuration.
     pub config: PathBuf,

@@ -76,7 +76,7 @@ fn export(real: &Path, socket: &str, start: Start) -> Result<()> {
     require!(
         disk.xattr(SHARED_XATTR)?.is_none(),
         Unsupported,
-        "it has become a shared disk: switch back with `lunfs libvirt-xml --attachment file`"
+        "it has become a shared disk: switch back with `lunfs vm add --attachment file`"
     );
     let is_free = || ensure_free(&disk, socket, start);
     poll(LEAVE_MAX, || is_free().ok()).map_or_else(is_free, Ok)?;

@@ -26,7 +26,7 @@ use crate::attach::attachment::{Attachment, Content};
 use crate::attach::backing::{Backing, chain_of};
 use crate::attach::socket::{self, Start};
 use crate::manager::Preferred;
-use crate::vm::{Role, ensure_settled};
+use crate::vm::{self, File, Role, ensure_settled};
 
 /// Has `1` if SELinux is enforced.
 const ENFORCING: &str = "/sys/fs/selinux/enforce";
@@ -55,6 +55,13 @@ fn has_selinux() -> Result<bool> {
 
 /// Both, but silent about the files that are yet to be created.
 pub(super) fn for_new_domain(xml: &str, attachment: Option<Preferred>) -> Result<String> {
+    // A backup product may rely on the file exports that a domain has.
+    let old = Xml::parse(xml)?;
+    let is_exported = |disk: &File| {
+        disk.role == Role::Disk && matches!(disk.attachment, vm::Attachment::Export(_))
+    };
+    let keeps_file = old.vhost_disks().next().is_none() && old.files().iter().any(is_exported);
+    let attachment = attachment.or(keeps_file.then_some(Preferred::File));
     let xml = switch::with_exports(xml, &Volumes { warns: false })?;
     if attachment.is_none() && has_selinux()? {
         errln!("its disks get file exports: SELinux would keep QEMU from the sockets of lunfs");

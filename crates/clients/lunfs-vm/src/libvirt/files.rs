@@ -147,6 +147,12 @@ impl Xml<'_> {
         os.attribute("firmware") == Some("efi") && !is_stateless
     }
 
+    /// The files of the disks that other VMs may write too.
+    pub fn shareable_files(&self) -> impl Iterator<Item = &str> {
+        let is_shareable = |disk: &Layer<'_>| child(disk.node, "shareable").is_some();
+        self.layers().filter(is_shareable).filter_map(|disk| disk.file())
+    }
+
     /// The keys of its drives that it declares as raw.
     pub fn raw_targets(&self) -> BTreeSet<String> {
         let is_raw = |disk: &Layer<'_>| {

@@ -272,7 +272,11 @@ impl Hypervisor for Libvirt {
 
     fn is_off(&self, name: &str) -> Result<bool> {
         let is_off = is_shut_off(name)?;
-        require!(!is_off || !is_saved(name)?, Busy, "libvirt has saved its memory: start it first");
+        require!(
+            !is_off || !is_saved(name)?,
+            Busy,
+            "libvirt has saved its memory: start it first, or run `virsh managedsave-remove`"
+        );
         Ok(is_off)
     }
 

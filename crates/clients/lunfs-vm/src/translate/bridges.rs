@@ -8,7 +8,7 @@ use lunfs_vmware::value::{shown, unescaped};
 
 use super::hardware::is_word;
 
-/// Where a network card is plugged in.
+/// Where a NIC is plugged in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Connection {
     /// In libvirt's network `default`, or `vmbr0`.
@@ -20,17 +20,17 @@ pub enum Connection {
     Bridge {
         /// Its name.
         name: String,
-        /// The card's VLAN.
+        /// The NIC's VLAN.
         tag: Option<u16>,
     },
 }
 
-/// `[NETWORK=]BRIDGE[,tag=VLAN]`, where the bridge `none` leaves the cards down.
+/// `[NETWORK=]BRIDGE[,tag=VLAN]`, where the bridge `none` leaves the NICs down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
     /// `None` stands for all networks that no other mapping names.
     pub network: Option<String>,
-    /// The place of its cards.
+    /// The place of its NICs.
     pub connection: Connection,
 }
 
@@ -112,7 +112,7 @@ impl MapParser<'_> {
             let new = self.line(line).with_context(|| format!("line {number}, {}", shown(line)))?;
             let differs = |old: &Mapping| old.network == new.network && *old != new;
             if let Some((first, _)) = all.iter().find(|(_, old)| differs(old)) {
-                refuse!(Invalid, "the lines {first} and {number} give the same cards two places");
+                refuse!(Invalid, "the lines {first} and {number} give the same NICs two places");
             }
             all.push((number, new));
         }
@@ -136,7 +136,7 @@ impl MapParser<'_> {
 }
 
 impl Connection {
-    /// The place of a card in this network. The last mapping that names it counts.
+    /// The place of a NIC in this network. The last mapping that names it counts.
     pub fn of(network: &str, map: &[Mapping]) -> Connection {
         let find = |wanted| map.iter().rfind(|mapping| mapping.network.as_deref() == wanted);
         let found = find(Some(network)).or_else(|| find(None));
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(Connection::of("off", &map), Connection::Down);
     }
 
-    /// Such a line named another network, and the cards of the DMZ joined the default bridge.
+    /// Such a line named another network, and the NICs of the DMZ joined the default bridge.
     #[test]
     fn a_line_is_understood_as_it_is_meant_or_refused_with_its_number() {
         for line in [

@@ -242,11 +242,7 @@ fn nic_model(nic: &Nic, devices: Devices, drivers: Drivers, is_q35: bool) -> &'s
 fn check(vm: &Vm, placement: &Placement) -> Result<()> {
     vm.check()?;
     require!(placement.disks.len() == vm.disks.len(), Invalid, "each disk needs one destination");
-    require!(
-        placement.connections.len() == vm.nics.len(),
-        Invalid,
-        "each network card needs one network"
-    );
+    require!(placement.connections.len() == vm.nics.len(), Invalid, "each NIC needs one network");
     placement.connections.iter().try_for_each(Connection::check)?;
     for uuid in vm.disks.iter().flat_map(|disk| &disk.uuid) {
         require!(is_word(uuid), Invalid, "invalid serial {}", shown(uuid));

@@ -46,7 +46,7 @@ record! {
         pub firmware: String,
         /// Its disks, in order.
         pub disks: Vec<ListedDisk>,
-        /// Its network cards, in order.
+        /// Its NICs, in order.
         pub nics: Vec<Nic>,
         /// The snapshots that `--snapshots` keeps.
         #[each("a name")]
@@ -77,7 +77,7 @@ record! {
 }
 
 record! {
-    /// A network card of such a VM.
+    /// A NIC of such a VM.
     pub struct Nic {
         /// Its MAC address; null if it has none yet.
         pub mac: Option<String>,
@@ -100,7 +100,7 @@ record! {
         /// Its ID in Proxmox VE; null for libvirt.
         #[unit(id)]
         pub vmid: Option<u32>,
-        /// Its network cards, in order.
+        /// Its NICs, in order.
         pub cards: Vec<Card>,
         /// Its manager on this machine has it.
         pub registered: bool,
@@ -120,7 +120,7 @@ record! {
 }
 
 record! {
-    /// A network card of a new VM.
+    /// A NIC of a new VM.
     pub struct Card {
         /// Its network in VMware.
         pub network: String,
