@@ -133,6 +133,16 @@ fn new_domain(vm: Option<&Definition>) -> Result<NewVm> {
     ensure_unknown(&new.name, &Xml::parse(text)?.uuid()).map(|()| new)
 }
 
+fn ensure_free(new: &Disk) -> Result<()> {
+    require!(
+        !new.exists()?,
+        Exists,
+        "{} exists, and nothing is overwritten. Move it aside, or name another place with --to",
+        new.shown()
+    );
+    Ok(())
+}
+
 /// A disk of the backup, and the disk that it becomes.
 struct Destination<'m> {
     stored: &'m Stored,
@@ -311,7 +321,7 @@ impl Restore<'_> {
         for target @ Destination { stored, new, .. } in targets {
             // After an error, `ensure_free` refuses a disk that exists.
             if !self.is_complete(stored, new, false).unwrap_or(false) {
-                new.ensure_free().context("nothing is overwritten")?;
+                ensure_free(new)?;
                 unnamed.push(target);
             }
         }
@@ -365,7 +375,7 @@ impl Restore<'_> {
             let origin = description.map(|description| description.origin);
             let is_same = |source: &StoredDisk| source.tree == tree && source.path == stored.path;
             if !matches!(origin, Some(Origin::Backup(source)) if is_same(&source)) {
-                new.ensure_free().context("nothing is overwritten")?;
+                ensure_free(new)?;
                 // Otherwise its guest would hang much later.
                 layout.ensure_present(self.contents.index).with_context(|| stored.path.clone())?;
                 missing.push(target);

@@ -108,7 +108,12 @@ impl Variables {
             all.extend(former.map(|former| (FORMER.into(), former)));
         }
         for name in [REPOSITORY, PASSWORD] {
-            require!(all.contains_key(name), Invalid, "set {name} or {name}_FILE, as in {FILE}");
+            require!(
+                all.contains_key(name),
+                Invalid,
+                "{name} is not set. Copy {FILE} from a machine that has it, or create a repository \
+                 with `lunfs backup init --save --repo DIR`"
+            );
         }
         let location = all.get_mut(REPOSITORY).expect("it is set");
         let is_path = location.split_once(':').is_none_or(|(scheme, _)| scheme.contains('/'));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use lunfs_client::control;
 use lunfs_client::failure::if_found;
 use lunfs_client::fstab::{self, FSTAB};
@@ -121,8 +121,8 @@ impl Request<'_> {
 }
 
 fn enabled(unit: &str) -> Result<Step> {
-    let state =
-        setup::run(&["systemctl", "show", "--property=UnitFileState", "--value", unit], "")?;
+    let state = setup::run(&["systemctl", "show", "--property=UnitFileState", "--value", unit], "")
+        .context("this command needs systemd")?;
     let found = match state.trim() {
         "disabled" => Found::Absent,
         "" => Found::Conflict(format!("{unit} is not installed")),

@@ -50,6 +50,9 @@ impl Output {
         let process::Output { status, stdout, stderr } = self.0;
         let said = String::from_utf8_lossy(&stderr).replace("error: ", "");
         let said = Vec::from_iter(said.split_whitespace()).join(" ");
+        // That is how timeout(1) reports a missing program.
+        let is_missing = status.code() == Some(127) && said.starts_with("timeout: ");
+        require!(!is_missing, Failed, "{what} failed, since that program is not installed");
         require!(status.success(), Failed, "{what} failed ({status}): {said}");
         String::from_utf8(stdout).with_context(|| format!("{what} printed no text"))
     }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::consent::Consent;
-use lunfs_client::failure::require;
+use lunfs_client::failure::{failure_of, refused, require};
 use lunfs_client::{control, fstab};
 use lunfs_host::array::Sysfs;
 use lunfs_paths::resolve;
@@ -130,8 +130,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let given = std::path::absolute(&options.source)?;
     // A volume that is gone can still be undone.
     let reader = (!options.undo).then(|| Reader::open(&given)).transpose();
+    let advice = "nothing was done. If it is a new LUN, run `lunfs format` on one machine first";
     let reader =
-        reader.context("nothing was done. A new volume needs `lunfs format` on one machine")?;
+        reader.map_err(|why| refused(failure_of(&why).kind, format!("{why:#}; {advice}")))?;
     // It is closed before the mount.
     let is_shared = reader.is_some_and(|reader| reader.superblock().device_identity.is_some());
     let source = if given.exists() { stable_name(&given)? } else { given };

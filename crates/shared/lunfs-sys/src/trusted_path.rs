@@ -95,7 +95,9 @@ impl PathHandle {
                 let held = PathHandle::new(file).map_err(failed)?;
                 Ok(PathHandle { has_user_links, ..held })
             }
-            (Target::Free { .. }, _) => Err(failed(io::ErrorKind::NotFound.into())),
+            (Target::Free { .. }, _) => {
+                Err(failed(io::Error::new(io::ErrorKind::NotFound, "no such file or directory")))
+            }
         }
     }
 

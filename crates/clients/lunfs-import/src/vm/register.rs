@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use lunfs_client::failure::{refusal, refuse, require};
+use lunfs_client::failure::{ErrorKind, failure_of, refusal, refuse, require};
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
 use lunfs_vm::libvirt::{Domain, Xml};
@@ -57,7 +57,10 @@ impl Layout {
         match self.vmid {
             // A batch has chosen one that is unused.
             Some(id) if !order.is_batch => ids::ensure_unused(&order.to, id, &self.key),
-            None if order.registers => self.reserve().context("give another --name"),
+            None if order.registers => self.reserve().map_err(|why| match failure_of(&why).kind {
+                ErrorKind::Exists => refusal!(Exists, "{why:#}: give another --name"),
+                _ => why,
+            }),
             None => self.ensure_replaces_no_domain(),
             Some(_) => Ok(()),
         }

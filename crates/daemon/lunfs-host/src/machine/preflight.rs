@@ -68,7 +68,7 @@ pub fn foreign_user(path: &Path) -> Result<Option<String>> {
 /// Like [`in_use`], for an open source.
 pub fn user_of(source: &Source) -> Result<Option<String>> {
     match host_on(source)? {
-        Some(slot) => Ok(Some(format!("a mounted lunfs volume: a local host uses slot {slot}"))),
+        Some(slot) => Ok(Some(format!("a mounted lunfs volume (a local host uses slot {slot})"))),
         None => foreign_user_of(source),
     }
 }

@@ -167,7 +167,9 @@ pub fn drain(Drain { dirs, include, force, force_domain, how }: &Drain) -> Resul
         points.iter().all(|point| pool.members.iter().any(|member| member.point == *point))
     };
     let pool = lunfs_pool::all()?.into_iter().find(has_all);
-    let pool = pool.ok_or_else(|| refusal!(Invalid, "no pool has members at {listed}"))?;
+    let pool = pool.ok_or_else(|| {
+        refusal!(Invalid, "no pool has members at {listed}; see `lunfs pool list`")
+    })?;
     let included = include.iter().map(|dir| directory_in(&pool, dir)).collect::<Result<_>>()?;
     let options = transfer::options_of_moves(how.rate, LEFT)?;
     let report = |row: &MoveRow| print_moved(row, how.json);
