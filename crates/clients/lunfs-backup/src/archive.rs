@@ -25,7 +25,7 @@ use lunfs_disks::list;
 use lunfs_mover::job::{Disks, Job};
 use lunfs_mover::plan::{BACKED_UP, id_of};
 use lunfs_mover::scrub::is_damage;
-use lunfs_mover::{instant, pipeline, snapshots};
+use lunfs_mover::{instant, pipeline, scrub, snapshots};
 use lunfs_paths::resolve::{self, Target};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -225,7 +225,11 @@ fn archive(disk: &Disk, repository: &Repository, lock: &Held<'_>, rate: Rate) ->
     let source = pins.add(backup, &stored, disk)?;
     let request =
         request::ArchiveDisk { path: disk.path(), snapshot, source: Box::new(source.clone()) };
-    instant::attach(disk, &source, request, || pins.remove(&source)).map(|_| id)
+    let before = disk.history()?;
+    instant::attach(disk, &source, request, || pins.remove(&source))?;
+    // The disk has had no other snapshot, and the daemon has deleted that one.
+    scrub::forget(&disk.mount, &before);
+    Ok(id)
 }
 
 fn read_back(disk: &Disk, index: &Index<'_>, layout: &Layout) -> Result<()> {

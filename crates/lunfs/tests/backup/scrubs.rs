@@ -251,3 +251,12 @@ fn the_retention_keeps_the_backups_of_a_disk_that_it_cannot_examine_but_not_of_a
     b.kill();
     assert_eq!(site.ok(prune), "all backups stay");
 }
+
+/// The daemon deletes that snapshot as a part of the archiving.
+#[test_needs(fuse)]
+fn an_archived_disk_leaves_no_checksums_of_its_snapshot() {
+    let site = Site::new("archived-sums");
+    site.ok("init; configure; lunfs disk create a/d --size 4M; put a/d 0 9");
+    site.ok("lunfs archive a/d --idle 0s");
+    assert_eq!(site.ok("ls a/.lunfs/scrub | grep -v lock || :"), "");
+}
