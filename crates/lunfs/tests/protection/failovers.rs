@@ -148,17 +148,30 @@ fn a_vm_of_proxmox_is_tested_and_fails_over_with_its_firewall() {
     ));
 }
 
-/// Both sites were promoted from one point, and the switch demoted whichever did not run it.
 #[test_needs(fuse)]
 fn a_switch_demotes_no_site_that_has_failed_over_since_the_last_switch() {
-    let site = Site::new("rivals");
+    let site = Site::new("failed-back");
     let sites = Sites::new(&site);
     let there = "lunfs vm switch vm --to far:$PWD/far";
     sites.ok(&format!("{VM}; {there}"));
     sites.refused(there, "`lunfs vm failover` there");
     sites.ok("lunfs vm failover vm --from a; put a/vm/d 0 1; cp a/vm/d newer");
     sites.refused("far lunfs vm switch vm --to near:$PWD/a", "may have newer data");
-    sites.ok("rm far.libvirt/vm.on; lunfs disk demote far/vm/d; lunfs disk demote far/vm/e");
+    sites.ok(&format!("rm far.libvirt/vm.on; {there}; cmp newer far/vm/d"));
+}
+
+/// Both sites were promoted from one point, and the switch demoted whichever did not run it.
+#[test_needs(fuse)]
+fn a_switch_chooses_between_no_two_sites_of_one_epoch() {
+    let site = Site::new("rivals");
+    let sites = Sites::new(&site);
+    let there = "lunfs vm switch vm --to far:$PWD/far";
+    sites.ok(&format!("{VM}; far lunfs vm failover vm"));
+    sites.ok("lunfs disk demote a/vm/d; lunfs disk demote a/vm/e
+        lunfs disk promote a/vm/d; lunfs disk promote a/vm/e; put a/vm/d 0 1; cp a/vm/d newer");
+    sites.refused("far lunfs vm switch vm --to near:$PWD/a", "may have newer data");
+    sites.refused(there, "may have newer data");
+    sites.ok("lunfs disk demote far/vm/d; lunfs disk demote far/vm/e");
     sites.refused(there, "--new-source");
     sites.ok(&format!("{there} --new-source; cmp newer far/vm/d"));
 }
