@@ -14,7 +14,7 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_client::accounts::Account;
 use lunfs_client::control;
 use lunfs_client::disk::call;
-use lunfs_client::failure::{failure_of, require};
+use lunfs_client::failure::{failure_of, io_kind_of, require};
 use lunfs_client::local_files::read_note;
 use lunfs_client::records::{self, Records};
 use lunfs_paths::resolve;
@@ -167,7 +167,8 @@ fn publish(mount: &Mount, own: &Census) -> Result<()> {
         return Ok(());
     }
     let records = Records::<Census>::create(mount)?;
-    if old.is_err() {
+    // Only for its contents: while it is gone, other machines take the disks of its VMs for unused.
+    if old.is_err_and(|why| io_kind_of(&why).is_none()) {
         records.remove(&name)?;
     }
     records.update(&name, |stored| {
@@ -190,15 +191,29 @@ fn save(survey: &Survey) -> Result<()> {
     Ok(replace(SAVED.as_ref(), &serde_json::to_vec(survey)?, Outlives::Process).map(drop)?)
 }
 
+/// The paths of the backing chain of an image. One that is missing has none.
+fn backing_files(overlay: &str) -> Result<Vec<String>> {
+    match chain_of(overlay) {
+        Err(error) if failure_of(&error).kind == ErrorKind::NotFound => Ok(Vec::new()),
+        chain => Ok(chain?.into_iter().map(|backing| backing.path).collect()),
+    }
+}
+
 /// Publishes the VMs of this machine on its volumes, and reads those of the others. Returns also
 /// why they were not published, if so.
 pub fn refresh() -> Result<(Survey, Result<()>)> {
     let mut survey = Survey { own: own()?, read_ms: now_ms(), ..Survey::default() };
     for vm in &mut survey.own {
         // No other machine can read these images.
-        let local = vm.overlays.iter().filter(|overlay| !is_on_volume(overlay));
-        let backing = local.filter_map(|overlay| chain_of(overlay).ok()).flatten();
-        vm.files.extend(backing.map(|backing| backing.path));
+        for overlay in vm.overlays.iter().filter(|overlay| !is_on_volume(overlay)) {
+            match backing_files(overlay) {
+                Ok(files) => vm.files.extend(files),
+                Err(why) => {
+                    vm.is_unreadable = true;
+                    vm.remarks = vec![format!("{why:#}")];
+                }
+            }
+        }
     }
     let mut published = Ok(());
     for mount in control::lunfs_mounts()?.iter().filter(|mount| mount.root == Path::new("/")) {
@@ -245,10 +260,7 @@ impl Users {
         require!(!vm.is_unreadable, Failed, "{}", vm.remarks.join("; "));
         let mut paths = vm.files.clone();
         for overlay in &vm.overlays {
-            match chain_of(overlay) {
-                Err(error) if failure_of(&error).kind == ErrorKind::NotFound => {}
-                chain => paths.extend(chain?.into_iter().map(|backing| backing.path)),
-            }
+            paths.extend(backing_files(overlay)?);
         }
         for path in paths {
             let found = identity(path.as_ref()).with_context(|| path.clone())?;

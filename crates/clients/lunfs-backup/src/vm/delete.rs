@@ -159,11 +159,11 @@ fn describe(plan: &DeletedVm) -> Vec<String> {
             .map(|subject| format!("delete  the expectation of its {}", subject.kind)),
     );
     lines.extend(plan.kept.iter().map(|KeptFile { path, why }| format!("keep    {path}: {why}")));
-    lines.extend(
-        plan.machines
-            .iter()
-            .map(|machine| format!("keep    its definition on {machine}: repeat this there")),
-    );
+    // Not this command again: by then, the paths of the VM may belong to new files.
+    let undefine = Domain::undefine_command(&plan.name);
+    for machine in &plan.machines {
+        lines.push(format!("keep    its definition on {machine}: run `{undefine}` there"));
+    }
     lines.push("keep    its backups and its replicas".into());
     lines
 }

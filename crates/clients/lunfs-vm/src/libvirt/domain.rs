@@ -218,6 +218,11 @@ impl Domain {
         self.run("undefine", &options, "").map(drop)
     }
 
+    /// The command with which a user removes the definition of a domain, and none of its files.
+    pub fn undefine_command(name: &str) -> String {
+        format!("virsh undefine --keep-nvram --keep-tpm {}", lunfs_rules::quoted(name))
+    }
+
     /// Lets its paused guest continue.
     pub fn resume(&self) -> Result<()> {
         self.run("resume", &[], "").map(drop)
