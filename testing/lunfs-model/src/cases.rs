@@ -12,6 +12,7 @@ use crate::hosts::{self, Granularity, Hosts};
 use crate::identification::{self, Identification};
 use crate::intents::{self, Exemptions, Positions, Sector, Succession};
 use crate::lending::{self, Lending};
+use crate::log_replay::{self, LogReplay};
 use crate::pairing::{self, Pairs};
 use crate::redo::{self, Redo};
 use crate::rehoming::{self, Rehoming};
@@ -69,6 +70,8 @@ pub enum Protocol {
     Redo(Redo),
     /// The flush log of a disk.
     FlushLog(FlushLog),
+    /// The replay of a flush log into its own blocks.
+    LogReplay(LogReplay),
     /// First writes to lent blocks.
     Lending(Lending),
     /// Checks that single and merged steps reach the same states.
@@ -110,6 +113,7 @@ impl Case {
             Protocol::Pairs(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::FlushLog(model) => safety_and_goals(model),
+            Protocol::LogReplay(model) => safety_and_goals(model),
             Protocol::Lending(model) => safety_and_goals(model),
             Protocol::Merging(model) => (merging(model), None),
         }
@@ -196,6 +200,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(anchors::cases());
     cases.extend(redo::cases());
     cases.extend(flush_log::cases());
+    cases.extend(log_replay::cases());
     cases.extend(lending::cases());
     cases.extend(rejoin::cases());
     cases

@@ -43,6 +43,10 @@ pub enum Rule {
     Close,
     /// The fence precedes the replay.
     Fence,
+    /// Without a commit, records are retired only once no replay finds them.
+    Void,
+    /// That includes a replay from a start which the journal may still get.
+    VoidLogged,
 }
 
 /// The parameters.
@@ -52,6 +56,9 @@ pub struct FlushLog {
     pub without: Option<Rule>,
     /// The number of commits.
     pub commits: u8,
+    /// A thin pool may hold up a commit. The guest then has a further write, but only small ones
+    /// to one block.
+    pub has_full_pool: bool,
 }
 
 /// What the LUN has at one address.
@@ -115,6 +122,9 @@ pub struct State {
     /// The values that a flush has replaced.
     replaced: [u8; 2],
     is_handed_over: bool,
+    /// The records at which a replay ends, although they have landed.
+    void: u8,
+    is_given_up: bool,
 }
 
 /// A step.
@@ -130,6 +140,8 @@ pub enum Action {
     Flush,
     /// The commit does.
     Commit,
+    /// The records are retired without one.
+    Void,
     /// Another host gets the disk, overwrites the first block, and flushes.
     HandOver,
     /// It does so after the daemon has died, and after the replay.
@@ -197,7 +209,7 @@ impl State {
                 let place = self.place_of(write);
                 let sent = members(self.records & !self.landed);
                 let late = sent.filter(|other| self.place_of(*other) == place).map(bit).sum::<u8>();
-                let found = self.log[place].values(loses_power) | late;
+                let found = (self.log[place].values(loses_power) | late) & !self.void;
                 if goes_on && found != bit(write) {
                     possible |= values;
                 }
@@ -234,7 +246,7 @@ impl FlushLog {
         let busy = if self.has(Rule::Retired) { live } else { 0 }
             | if self.has(Rule::Landed) { sent } else { 0 };
         let has_room = members(busy).all(|other| state.place_of(other) != state.place_of(write));
-        let has_record = is_small && has_room;
+        let has_record = is_small && has_room && !state.is_given_up;
         state.records |= if has_record { bit(write) } else { 0 };
         if !has_record && self.has(Rule::Unrecorded) || overlaps != 0 && self.has(Rule::Overlap) {
             state.uncovered |= bit(write);
@@ -289,10 +301,28 @@ impl FlushLog {
                 state.dropped = if self.has(Rule::Drop) { state.dropped } else { cut };
             }
             Commit::Written(cut, inode) => {
-                (state.inode, state.dropped, state.commit) = (inode, cut, Commit::Idle);
+                state.inode = inode;
+                state.dropped = state.dropped.max(cut);
+                state.commit = Commit::Idle;
             }
             Commit::Idle => {}
         }
+    }
+
+    fn void(&self, state: &mut State) {
+        let Commit::Written(_, logged) = state.commit else { return };
+        let is_drained = state.in_flight() | state.records & !state.landed == 0;
+        if !is_drained || !state.inode.is_mapped[0] {
+            return;
+        }
+        state.flush_lun();
+        for (start, rule) in [(state.inode.start, Rule::Void), (logged.start, Rule::VoidLogged)] {
+            if self.has(rule) {
+                state.void |= members(state.records & !before(start)).next().map_or(0, bit);
+            }
+        }
+        state.dropped = state.writes + 1;
+        state.is_given_up = true;
     }
 
     fn hand_over(&self, state: &mut State, is_takeover: bool) {
@@ -336,7 +366,12 @@ impl Model for FlushLog {
         if state.is_handed_over {
             return;
         }
-        if usize::from(state.writes) < WRITES_MAX {
+        if self.has_full_pool {
+            actions.push(Action::Void);
+            if usize::from(state.writes) <= WRITES_MAX {
+                actions.push(Action::Write(0, true));
+            }
+        } else if usize::from(state.writes) < WRITES_MAX {
             // The blocks are alike, so the first write goes to the first.
             let blocks = 0..=usize::from(state.writes > 0);
             actions
@@ -364,6 +399,7 @@ impl Model for FlushLog {
             }
             Action::Flush => self.flush(&mut state),
             Action::Commit => self.commit(&mut state),
+            Action::Void => self.void(&mut state),
             Action::HandOver => self.hand_over(&mut state, false),
             Action::TakeOver => self.hand_over(&mut state, true),
         }
@@ -404,12 +440,22 @@ impl Goals for FlushLog {
 pub fn cases() -> Vec<Case> {
     let case = |name, without, commits, expect| Case {
         name,
-        protocol: Protocol::FlushLog(FlushLog { without, commits }),
+        protocol: Protocol::FlushLog(FlushLog { without, commits, has_full_pool: false }),
         expect,
         is_slice: commits == 1,
     };
     let without = |name, rule, property| case(name, Some(rule), 1, Expect::Violates(property));
+    let full_pool = |name, without, expect| Case {
+        name,
+        protocol: Protocol::FlushLog(FlushLog { without, commits: 2, has_full_pool: true }),
+        expect,
+        is_slice: true,
+    };
+    let unvoided = |name, rule| full_pool(name, Some(rule), Expect::Violates(RESUMES));
     vec![
+        full_pool("flush log on a full pool", None, Expect::Holds),
+        unvoided("flush log that is retired in memory alone", Rule::Void),
+        unvoided("flush log that a late commit revives", Rule::VoidLogged),
         case("flush log", None, 1, Expect::Holds),
         case("flush log with three commits", None, 3, Expect::Holds),
         without("flush log that misses an overwrite", Rule::Logged, RESUMES),

@@ -17,6 +17,7 @@
 //! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `flush_log` | records that spare a flush its commit |
+//! | `log_replay` | their replay on a full volume |
 //! | `rejoin` | a fenced host that mounts again by itself, and orders that keep it out |
 //! | `tokens` | the hand-over between VMs without image locks |
 //! | `anchors` | exports that write a disk without its lock |
@@ -38,6 +39,7 @@ pub mod identification;
 pub mod image;
 pub mod intents;
 pub mod lending;
+pub mod log_replay;
 pub mod pairing;
 pub mod redo;
 pub mod rehoming;

@@ -52,6 +52,7 @@ tests! {
     (Protocol::Anchors(_), _) => anchored_writes_are_safe_and_each_of_their_rules_is_necessary,
     (Protocol::Redo(_), _) => a_replay_undoes_no_later_write_and_each_of_its_rules_is_necessary,
     (Protocol::FlushLog(_), _) => a_flush_log_loses_no_write_and_each_of_its_rules_is_necessary,
+    (Protocol::LogReplay(_), _) => a_replay_needs_no_space_and_each_of_its_rules_is_necessary,
     (Protocol::Lending(_), _) => writes_to_lent_blocks_are_safe_and_each_rule_is_necessary,
 }
 
