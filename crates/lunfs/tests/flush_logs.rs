@@ -3,14 +3,16 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 
+use lunfs_format::{BlockNo, FlushRecord, peek_header};
 use lunfs_harness::guest::{FLUSH, Guest, WRITE, export, kill_daemon};
 use lunfs_harness::nbd::{self, Client};
 use lunfs_harness::{Fixture, json, run_ok, wait_until};
 use lunfs_needs::test_needs;
 
 use crate::file_exports::Qemu;
-use crate::lines::{ok, refused};
+use crate::lines::{ok, refused, run};
 
 const SIZE: usize = 8 << 20;
 const OLD: u8 = 9;
@@ -124,11 +126,16 @@ fn a_mount_option_turns_them_off() {
 }
 
 /// See volumes/README.md.
-#[test_needs(fuse, packers)]
-fn the_stored_volume_with_an_open_flush_log_has_the_writes_in_it() {
-    let fixture = Fixture::empty("flush-log-stored");
+fn stored_volume(name: &str) -> Fixture {
+    let fixture = Fixture::empty(name);
     let packed = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/volumes/flush-log.img.zst");
     ok(&fixture, &format!("zstd -d --quiet --sparse {packed} -o volume.img"));
+    fixture
+}
+
+#[test_needs(fuse, packers)]
+fn the_stored_volume_with_an_open_flush_log_has_the_writes_in_it() {
+    let fixture = stored_volume("flush-log-stored");
     let a = fixture.mount("a");
     let mut expected = vec![OLD; SIZE];
     for block in 0..40 {
@@ -141,4 +148,36 @@ fn the_stored_volume_with_an_open_flush_log_has_the_writes_in_it() {
     assert!(counter(&fixture, "a", "flush_log_writes_replayed") >= 3);
     fixture.unmount(a);
     run_ok(&fixture, &["check", "--offline", "volume.img"]);
+}
+
+/// The host that had failed to replay it kept its lock, so all three said that all was well.
+#[test_needs(fuse, packers)]
+fn status_check_and_scrub_name_a_disk_with_a_damaged_log_until_the_repair() {
+    let fixture = stored_volume("flush-log-damaged");
+    let path = fixture.0.join("volume.img");
+    let image = fs::read(&path).unwrap();
+    let position = |(at, block): (usize, &[u8])| {
+        let volume = peek_header(block).ok()?.volume;
+        Some((FlushRecord::decode(block, volume, BlockNo(at as u64)).ok()?.position, at))
+    };
+    let mut heads = Vec::from_iter(image.chunks(4096).enumerate().filter_map(position));
+    heads.sort_unstable();
+    let [.., (_, damaged), _last] = heads[..] else { panic!("{heads:?}") };
+    let file = fs::File::options().write(true).open(&path).unwrap();
+    file.write_all_at(&[0; 4096], damaged as u64 * 4096).unwrap();
+
+    let a = fixture.mount("a");
+    fs::read(a.path("disk")).unwrap_err();
+    for command in ["check", "scrub", "status"] {
+        let output = run(&fixture, &format!("lunfs {command} a 2>&1"));
+        let said = String::from_utf8_lossy(&output.stdout);
+        let names_it = said.contains("/disk") && said.contains("flush log");
+        assert!(!output.status.success() && names_it, "{command}: {said}");
+    }
+    fixture.unmount(a);
+    run(&fixture, "lunfs check --repair --undo-file undo volume.img");
+    let a = fixture.mount("a");
+    assert!(fs::read(a.path("disk")).unwrap()[6 << 20..][..65536] == [3; 65536]);
+    assert_eq!(json(&fixture, &["disk", "info", "a/disk"])["flush_log"], 0);
+    ok(&fixture, "lunfs check a");
 }

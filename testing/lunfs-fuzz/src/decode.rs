@@ -200,8 +200,7 @@ pub fn flush_record(input: &[u8]) {
     let bytes = prepared(input, BLOCK, kind::FLUSH_RECORD, AT.0);
     if let Ok(value) = lunfs_format::FlushRecord::decode(&bytes, VOLUME, AT) {
         assert_round_trip(&bytes, &value.encode(VOLUME, AT)[..]);
-        let log = lunfs_format::FlushLog { at: AT, blocks: 1, start: value.position };
-        assert!(log.scan(&bytes, VOLUME, value.layer).writes.is_empty(), "it has no data");
+        assert!(value.writes.is_empty() || value.checked_data(&[]).is_none(), "it has no data");
     }
 }
 

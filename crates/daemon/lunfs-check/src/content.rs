@@ -2,12 +2,8 @@
 //!
 //! Keys are known to be ascending (`tree`), so a duplicate name implies a wrong hash.
 
-use std::collections::BTreeSet;
+use lunfs_format::{Acl, BLOCK, BlockNo, Damage, EXTENT_BLOCKS, EntryValue, MapEntry, RangeLock};
 use std::hash::Hasher;
-
-use lunfs_format::{
-    Acl, BLOCK, BlockNo, Damage, EXTENT_BLOCKS, EntryValue, LayerRef, MapEntry, RangeLock,
-};
 
 use super::rules;
 use super::tree::Entry;
@@ -204,15 +200,11 @@ pub(super) fn attributes(entries: &[Entry]) -> Faults {
     faults
 }
 
-/// The deleted objects in the damage list, from the attributes of the root directory.
-pub(super) fn deletions(xattrs: &[Entry]) -> BTreeSet<LayerRef> {
+/// The damage list, from the attributes of the root directory.
+pub(super) fn damage_list(xattrs: &[Entry]) -> Vec<Damage> {
     let pieces = xattrs.iter().filter(|(key, _)| is_piece(key, Damage::XATTR));
     let value: Vec<u8> = pieces.flat_map(|(_, piece)| piece.to_vec()).collect();
     Damage::decode_all(&value)
-        .iter()
-        .filter(|damage| damage.is_deleted)
-        .map(|damage| damage.object)
-        .collect()
 }
 
 /// Validates the access control lists among the extended attributes.

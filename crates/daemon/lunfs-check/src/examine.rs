@@ -121,7 +121,7 @@ impl Walk<'_, '_> {
         };
         let xattrs = self.tree(at, &inode.xattrs).await?;
         if at == self.media.superblock.root {
-            self.deleted = content::deletions(&xattrs.entries);
+            self.damage = content::damage_list(&xattrs.entries);
         }
         if inode.kind != FileKind::Layer {
             self.report(at, content::attributes(&xattrs.entries));
@@ -149,7 +149,7 @@ impl Walk<'_, '_> {
             }
             (_, FileKind::Layer) => {
                 self.layer(at, &inode);
-                self.flush_log(at, role, &inode).await?;
+                self.flush_log(&inode, role == Role::Orphan).await?;
                 self.file(at, role, &inode, &map)
             }
             (_, FileKind::File) => self.file(at, role, &inode, &map),
@@ -405,35 +405,6 @@ impl Walk<'_, '_> {
             let id = LayerRef { addr: at, birth };
             self.reach_layer(below, at, &Referrer::Child { id, layer });
         }
-    }
-
-    /// Accounts for the flush log of a layer, and checks its records unless a host writes them.
-    async fn flush_log(&mut self, at: BlockNo, role: Role, inode: &Inode) -> Result<()> {
-        let Some(log) = inode.layer.flush_log else { return Ok(()) };
-        let len = log.blocks.into();
-        self.refer(Reference { start: log.at, len, owner: at, purpose: Purpose::FlushLog });
-        let holder = self.locks.get(&at).copied().flatten().and_then(|lock| lock.holder);
-        if role == Role::Orphan
-            || holder.is_some_and(|holder| self.slots.may_live(holder))
-            || self.groups.address_fault(self.media, log.at, len).is_some()
-        {
-            return Ok(());
-        }
-        let bytes = self.media.flush_log(log).await?;
-        let layer = LayerRef { addr: at, birth: inode.version.birth };
-        let found = log.scan(&bytes, self.media.volume(), layer);
-        for gap in &found.gaps {
-            let what = "a record of its flush log is damaged: flushed writes are lost";
-            self.error(log.block_at(gap.start), at, what);
-        }
-        if found.end() > inode.size {
-            self.error(log.at, at, "its flush log has a write beyond its end");
-        }
-        let path = self.path(at);
-        let writes = found.writes.len();
-        let note = format!("{path}: its next use replays {writes} writes from its flush log");
-        self.suspects.note(log.at, note);
-        Ok(())
     }
 
     fn reach_layer(&mut self, layer: LayerRef, above: BlockNo, by: &Referrer) {

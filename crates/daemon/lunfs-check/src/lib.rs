@@ -1,8 +1,8 @@
 //! The checker: reads a whole volume and reports inconsistencies. Repair is a separate step.
 //!
 //! To avoid sharing bugs with the core, it relies only on docs/reference/format.md and the
-//! decoders of `lunfs-format`. Journals are the exception: they are read by the replay code, since
-//! the question is whether replay would refuse them.
+//! decoders of `lunfs-format`. Journals and flush logs are the exception: they are read by the
+//! replay code, since the question is whether replay would refuse them.
 //!
 //! ```text
 //!  superblocks -> slots -> groups, journals -> walk from the root and the orphan lists
@@ -22,6 +22,7 @@
 //! | `content`, `rules` | validation of blocks and tree entries: pure |
 //! | `references`, `layers` | the references found to blocks and to layers |
 //! | `walk`, `examine`, `tree` | traversal of objects and their trees |
+//! | `flush_log` | the flush logs that dead hosts have left |
 //! | `space` | every used block has exactly one reference, and the bitmaps agree (R12) |
 //! | `nameless` | unreachable inodes in leaked space |
 //! | `logged` | blocks that are older than their images in journals |
@@ -30,6 +31,7 @@
 //! | `plan` | the repairs of shared structures |
 //! | `run` | one check from start to end |
 //! | `rebuild/`, `loss` | the repair of files, directories and space, and what it loses |
+//! | `unreadable` | takes unreadable blocks for damaged ones |
 //! | `repair/` | one repair from start to end, and its undo |
 //!
 //! - Input is untrusted: any bytes yield a report. Each object is visited once, each node once
@@ -43,6 +45,7 @@
 mod confirm;
 mod content;
 mod examine;
+mod flush_log;
 mod groups;
 mod layers;
 mod logged;
@@ -62,6 +65,7 @@ mod slots;
 mod space;
 mod suspects;
 mod tree;
+mod unreadable;
 mod unreplayed;
 mod walk;
 

@@ -3,11 +3,12 @@
 //! Invariant: nothing is read outside the volume, except through `whole_device`.
 
 use lunfs_core::env::Lun;
+use lunfs_core::journal::flush_log::{FlushedWrites, read_flush_log};
 use lunfs_core::journal::headers::JournalLocation;
 use lunfs_core::offline::{IN_REPAIR, repair_mark};
 use lunfs_core::{Error, Kind, Result};
 use lunfs_format::{
-    BLOCK, BlockNo, DecodeError, FlushLog, Geometry, HEARTBEAT_START, Lock, LockMode,
+    BLOCK, BlockNo, DecodeError, FlushLog, Geometry, HEARTBEAT_START, LayerRef, Lock, LockMode,
     SUPERBLOCK_COPIES, Superblock, VolumeId, peek_header, stored_checksum,
 };
 
@@ -15,8 +16,6 @@ use super::suspects::{Basis, Suspects};
 
 /// Concurrent reads.
 pub(super) const PARALLEL: usize = 32;
-/// The blocks of one read of a flush log.
-const FLUSH_LOG_READ: usize = 256;
 /// Attempts of one read.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -112,16 +111,10 @@ impl<'d> Media<'d> {
         self.bytes(at.offset(), count * BLOCK).await
     }
 
-    /// Reads a flush log from its start on.
-    pub async fn flush_log(&self, log: FlushLog) -> Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        for (at, len) in log.runs_from_start() {
-            for from in (0..len).step_by(FLUSH_LOG_READ) {
-                let count = FLUSH_LOG_READ.min((len - from) as usize);
-                bytes.extend(self.blocks(at.plus(from), count).await?);
-            }
-        }
-        Ok(bytes)
+    /// Reads the flush log of a layer.
+    pub async fn flush_log(&self, log: FlushLog, layer: LayerRef) -> Result<FlushedWrites> {
+        read_flush_log(log, self.volume(), layer, async |at, count| self.blocks(at, count).await)
+            .await
     }
 
     /// Reads bytes of the volume.

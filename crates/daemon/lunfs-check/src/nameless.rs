@@ -18,9 +18,9 @@ impl Walk<'_, '_> {
     /// Reports inodes in unreferenced blocks. Requires an idle volume, where no file is being
     /// created.
     pub async fn find_nameless(&mut self) -> Result<()> {
-        let why = match self.deleted.is_empty() {
-            true => "it was never deleted: a directory has lost it",
-            false => "it may be left from a damaged file that was deleted",
+        let why = match self.damage.iter().any(|damage| damage.is_deleted) {
+            true => "it may be left from a damaged file that was deleted",
+            false => "it was never deleted: a directory has lost it",
         };
         for (at, Inode { kind, size, .. }) in self.unreachable_inodes().await? {
             let what = format!(

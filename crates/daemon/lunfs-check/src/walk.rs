@@ -2,11 +2,11 @@
 //!
 //! Invariant: an object is queued once, at its first reference.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::future::join_all;
 use lunfs_core::Result;
-use lunfs_format::{BlockNo, FileKind, INIT_LIMIT_LOCK, LayerRef, Lock, SlotNo};
+use lunfs_format::{BlockNo, Damage, FileKind, INIT_LIMIT_LOCK, Lock, SlotNo};
 
 use super::content::escaped;
 use super::groups::Groups;
@@ -73,8 +73,8 @@ pub(super) struct Walk<'a, 'd> {
     pub references: References,
     /// References to layers.
     pub layers: Layers,
-    /// The objects that the damage list names as deleted.
-    pub deleted: BTreeSet<LayerRef>,
+    /// The damage list.
+    pub damage: Vec<Damage>,
     pub tally: Tally,
     /// A map entry has subextents, but the superblock lacks that feature.
     pub lacks_subextents: bool,
@@ -95,7 +95,7 @@ impl<'a, 'd> Walk<'a, 'd> {
             locks: groups.locks.clone(),
             references: References::default(),
             layers: Layers::default(),
-            deleted: BTreeSet::new(),
+            damage: Vec::new(),
             lacks_subextents: false,
             leads_beyond: false,
             tally: Tally::default(),

@@ -64,6 +64,11 @@ impl Error {
         Error::new(Kind::Busy, format!("{why}; nothing was changed, try again"))
     }
 
+    /// The flush log whose replay it has ended.
+    pub(crate) fn failed_replay(&self) -> Option<Damage> {
+        self.suspect.as_deref().copied().filter(|suspect| suspect.part.is_flush_log())
+    }
+
     /// The message without the advice to run the checker, for use by the checker.
     pub fn cause(&self) -> &str {
         self.what.strip_suffix(RUN_CHECK_ADVICE).unwrap_or(&self.what)

@@ -350,7 +350,7 @@ impl Volume {
                 true => Ok(()),
                 false => {
                     let written = self.inodes.write_back_periodically().await;
-                    written.and(self.inodes.trim_flush_logs().await)
+                    written.and(self.data.trim_flush_logs().await)
                 }
             };
             match &written {

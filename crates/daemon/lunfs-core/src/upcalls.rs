@@ -26,6 +26,8 @@ impl Recovered for Volume {
                 }
                 Ok(()) | Err(_) => {}
             }
+            // The tops of the dead host's flush logs are listed like layers to merge.
+            volume.disks.merge_if_due();
         });
     }
 }
@@ -127,7 +129,13 @@ impl Listings for Volume {
 
 impl Replayer for Volume {
     fn replay_flush_log(&self, disk: FileId) -> Boxed<'_, Result<()>> {
-        Box::pin(self.data.replay_flush_log(disk))
+        Box::pin(async move {
+            let replayed = self.data.replay_flush_log(disk).await;
+            if let Err(error) = &replayed {
+                self.files.record_failed_replay(error).await?;
+            }
+            replayed
+        })
     }
 }
 

@@ -1,13 +1,16 @@
 //! The flush log of a disk: flushes without a commit, and their replay (R51 to R53).
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join;
 use lunfs_core::env::Env;
-use lunfs_core::{Fallocate, FileId, FlushLogLimits, Kind, Volume};
-use lunfs_format::{BlockNo, FlushRecord, kind, kind_of};
+use lunfs_core::{
+    DamageMonitor, Fallocate, FileId, FlushLogLimits, Kind, MountOptions, ShownDamage, Volume,
+};
+use lunfs_format::{BlockNo, FlushLog, FlushRecord, Inode, LayerRef, Part, kind, kind_of};
 use lunfs_testkit::MemoryMachine;
 
 use crate::support::disks::*;
@@ -15,6 +18,9 @@ use crate::support::exports::{Export, GuestLun, machine};
 use crate::support::*;
 
 mod abandoned;
+mod failed;
+mod full_pool;
+mod space;
 mod steps;
 
 const B: u64 = BLOCK_SIZE;
@@ -22,7 +28,7 @@ const SIZE: u64 = 8 * EXTENT;
 /// The byte of the snapshot.
 const OLD: u8 = 9;
 const LIMITS: FlushLogLimits =
-    FlushLogLimits { blocks: 32, commits: 2, idle: Duration::from_secs(10) };
+    FlushLogLimits { blocks: 64, commits: 2, idle: Duration::from_secs(10) };
 
 /// A guest above a snapshot, whose disk has a flush log.
 struct Guest {
@@ -110,6 +116,56 @@ impl Remains {
         recover_and_check(&self.env, &[&self.host], verify).await;
     }
 
+    /// A host that replays no log in the background.
+    async fn mount_read_only(&self) -> Rc<Volume> {
+        let name = "reader".into();
+        let machines = lunfs_core::Machines::Several;
+        let options =
+            MountOptions { name, read_only: true, machines, identity: Default::default() };
+        Volume::mount(self.env.clone(), options).await.expect("mount")
+    }
+
+    /// Recovers the dead host, and leaves its log alone.
+    async fn recover_host(&self) {
+        self.env.fence.release_liveness_lock(self.host.slot());
+        let host = self.mount_read_only().await;
+        let takeover = within(&self.env, 600_000, wait_for_takeovers(&self.env, &host, 1));
+        then_unmount(&host, takeover).await;
+        self.env.fence.release_liveness_lock(host.slot());
+        check_clean(&self.env).await;
+    }
+
+    async fn on_next_host(&self, verify: impl AsyncFnOnce(&Volume)) {
+        recover_and_check(&self.env, &[], verify).await;
+    }
+
+    /// Fails all reads of these blocks, until one is written.
+    fn make_unreadable(&self, blocks: Vec<BlockNo>) {
+        let blocks = RefCell::new(blocks);
+        self.lun.set_rule(move |request| {
+            let is_hit =
+                |at: &BlockNo| (request.at..request.at + request.len as u64).contains(&at.offset());
+            blocks.borrow_mut().retain(|at| request.op != Op::Write || !is_hit(at));
+            (request.op == Op::Read && blocks.borrow().iter().any(is_hit)).then_some(Fault::Fail)
+        });
+    }
+
+    fn flip(&self, at: BlockNo) {
+        let mut bytes = self.lun.get(at.offset(), B as usize);
+        bytes[100] ^= 1;
+        self.lun.put(at.offset(), &bytes);
+    }
+
+    /// The top and its log, once the dead host is recovered.
+    fn log(&self) -> (LayerRef, FlushLog) {
+        let inode = |lock: BlockNo| {
+            let bytes = self.lun.get(lock.plus(1).offset(), B as usize);
+            Inode::decode(&bytes, self.host.superblock().volume, lock.plus(1)).expect("an inode")
+        };
+        let top = inode(self.disk.addr).top.expect("a disk");
+        (top, inode(top.addr).layer.flush_log.expect("a log"))
+    }
+
     /// Asserts that the disk has these writes, and otherwise the bytes of its snapshot.
     async fn assert_disk(&self, host: &Volume, writes: &[(u64, u64, u8)]) {
         let mut expected = vec![OLD; SIZE as usize];
@@ -153,7 +209,22 @@ fn after_death_on(size: u64, work: impl AsyncFnOnce(&Guest), after: impl AsyncFn
     });
 }
 
-/// The same with a power loss, after which the disk must have these writes.
+const WRITES: [(u64, u64, u8); 3] = [(0, B, 1), (EXTENT, 2 * B, 2), (2 * EXTENT + 512, 512, 3)];
+
+/// Runs `after` once the power has failed, and only records have `WRITES`.
+fn with_abandoned_log(after: impl AsyncFnOnce(&Remains)) {
+    let work = async |guest: &Guest| {
+        for (at, len, byte) in WRITES {
+            guest.record(at, len, byte).await;
+        }
+    };
+    after_death(work, async |remains| {
+        remains.lun.lose_power();
+        after(remains).await;
+    });
+}
+
+/// Runs `work` before a power loss, after which the disk must have these writes.
 fn assert_durable(work: impl AsyncFnOnce(&Guest), writes: &[(u64, u64, u8)]) {
     after_death(work, async |remains| {
         remains.lun.lose_power();
@@ -200,20 +271,6 @@ fn an_fsync_on_the_mount_retires_the_records_too() {
         };
         assert_durable(work, &[(0, 17 * B, 2)]);
     }
-}
-
-/// The flush repeated its record under the disk's guards, and all I/O of the guest waited.
-#[test]
-fn a_flush_commits_if_a_full_pool_refuses_its_record() {
-    let work = async |guest: &Guest| {
-        guest.lun.set_rule(|request| request.writes(kind::FLUSH_RECORD).then_some(Fault::PoolFull));
-        for block in 0..3 {
-            guest.write(block * B, B, 1).await;
-            assert!(within(&guest.env, 50, guest.flush()).await);
-        }
-        assert_eq!(guest.host.counters().pool_refusals, 1, "it sends no further record");
-    };
-    assert_durable(work, &[(0, 3 * B, 1)]);
 }
 
 #[test]
@@ -317,7 +374,7 @@ fn snapshots_clones_merges_and_other_hosts_get_all_recorded_writes() {
         let host = &guest.host;
         let disk = guest.disk;
         guest.record(0, B, 1).await;
-        assert_eq!(status(host, disk).await.flush_log, 32);
+        assert_eq!(status(host, disk).await.flush_log, 64);
         assert_eq!(other.data.read(disk, 0, 1).await, Ok(vec![1]));
         assert!(!guest.has_log());
 
@@ -407,4 +464,12 @@ async fn fill(host: &Volume) {
     {
         at += EXTENT;
     }
+}
+
+/// The parts and names that a monitor shows once it has looked at them again.
+async fn shown(monitor: &DamageMonitor) -> Vec<(Part, Vec<u8>)> {
+    monitor.review().await;
+    let paths =
+        |shown: ShownDamage| shown.paths.into_iter().map(move |it| (shown.damage.part, it.name));
+    monitor.list().into_iter().flat_map(paths).collect()
 }

@@ -83,7 +83,7 @@ record! {
         pub state: String,
         /// The number of the block.
         pub block: u64,
-        /// `lock`, `inode`, `node` or `group`.
+        /// `lock`, `inode`, `node`, `group`, `flush_log` or `flush_log_space`.
         pub part: String,
         /// The path from the volume's root of a file that needs it.
         #[key(optional)]

@@ -122,7 +122,8 @@ impl Host {
 pub struct Damage {
     /// The number of the block.
     pub block: u64,
-    /// What it should hold: `lock`, `inode`, `node`, `group` or `superblock`.
+    /// What it should hold: `lock`, `inode`, `node`, `group`, `superblock` or `flush_log`. With
+    /// `flush_log_space` it is intact, but the volume has no space for its replay.
     pub part: String,
     /// What needs it: `file`, `directory`, `volume`, or `unknown` if no name was found.
     pub owner: String,
@@ -131,6 +132,11 @@ pub struct Damage {
 }
 
 impl Damage {
+    /// The part of a flush log whose replay has failed.
+    pub const FLUSH_LOG: &str = "flush_log";
+    /// The same for lack of space.
+    pub const FLUSH_LOG_SPACE: &str = "flush_log_space";
+
     /// A sentence about it. `path`: as it is to be shown.
     pub fn describe(&self, path: Option<&str>) -> String {
         let subject = match (path, self.owner.as_str()) {
@@ -140,12 +146,24 @@ impl Damage {
             (None, "volume") => "the volume's own metadata",
             (None, _) => "a file whose name was not found",
         };
-        format!("{subject} is damaged ({} in block {})", self.part, self.block)
+        let block = self.block;
+        match self.part.as_str() {
+            Damage::FLUSH_LOG => {
+                format!("{subject} is unusable: its flush log at block {block} cannot be replayed")
+            }
+            Damage::FLUSH_LOG_SPACE => {
+                format!("{subject} is unusable until its flush log has space for its last writes")
+            }
+            part => format!("{subject} is damaged ({part} in block {block})"),
+        }
     }
 
     /// What to do about it.
     pub fn advice(&self) -> &'static str {
         match self.owner.as_str() {
+            _ if self.part == Damage::FLUSH_LOG_SPACE => {
+                "grow the volume, or delete other files than its snapshots; nothing is lost"
+            }
             "file" => {
                 "unmount everywhere and run `lunfs check --repair`, which keeps what is readable; \
                  or delete the file and restore it from a backup"

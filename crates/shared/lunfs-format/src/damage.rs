@@ -32,6 +32,17 @@ numbered! {
         Node = 3,
         /// The lock or header of a group, or a system lock.
         Group = 4,
+        /// The flush log of a top, whose replay has failed. The block is that at its start.
+        FlushLog = 5,
+        /// The same, for lack of space.
+        FlushLogSpace = 6,
+    }
+}
+
+impl Part {
+    /// Whether it stands for a replay that has failed.
+    pub fn is_flush_log(self) -> bool {
+        matches!(self, Part::FlushLog | Part::FlushLogSpace)
     }
 }
 

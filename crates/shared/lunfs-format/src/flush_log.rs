@@ -70,22 +70,6 @@ pub struct FlushRecord {
     pub data_checksum: u32,
 }
 
-/// What a replay finds in a log.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct FlushedWrites<'a> {
-    /// The offset and the data of each write, oldest first.
-    pub writes: Vec<(u64, &'a [u8])>,
-    /// The positions of records that were durable, and are damaged.
-    pub gaps: Vec<Range<u64>>,
-}
-
-impl FlushedWrites<'_> {
-    /// The size that the disk must have.
-    pub fn end(&self) -> u64 {
-        self.writes.iter().map(|(at, data)| at + data.len() as u64).max().unwrap_or(0)
-    }
-}
-
 impl FlushLog {
     /// An empty log.
     pub fn new(at: BlockNo, blocks: u32, random: u64) -> FlushLog {
@@ -107,45 +91,9 @@ impl FlushLog {
         both.into_iter().filter(|(_, len)| *len > 0)
     }
 
-    /// The runs of the whole log, from its start on.
-    pub fn runs_from_start(&self) -> impl Iterator<Item = (BlockNo, u64)> + use<> {
-        self.runs(self.start..self.start + u64::from(self.blocks))
-    }
-
-    /// Finds the records in the `bytes` of [`Self::runs_from_start`]. The first invalid one ends
-    /// the log, unless a later one shows that it was durable.
-    pub fn scan<'a>(&self, bytes: &'a [u8], volume: VolumeId, of: LayerRef) -> FlushedWrites<'a> {
-        let end = self.start + u64::from(self.blocks);
-        let mut records = Vec::new();
-        let mut flushed = self.start;
-        let mut position = self.start;
-        while position < end {
-            let rest = bytes.get((position - self.start) as usize * BLOCK..).unwrap_or_default();
-            let (head, data) = rest.split_at_checked(BLOCK).unwrap_or_default();
-            let head = FlushRecord::decode(head, volume, self.block_at(position)).ok();
-            let head = head.filter(|head| (head.layer, head.position) == (of, position));
-            position += head.as_ref().map_or(1, |head| head.blocks.into());
-            flushed = flushed.max(head.as_ref().map_or(0, |head| head.flushed));
-            records.extend(head.and_then(|head| Some((head.checked_data(data)?, head))));
-        }
-        let mut found = FlushedWrites::default();
-        let mut expected = self.start;
-        for (mut data, head) in records {
-            if head.position > expected {
-                if expected >= flushed {
-                    break;
-                }
-                found.gaps.push(expected..head.position);
-            }
-            for write in &head.writes {
-                let (own, rest) = data.split_at((write.end - write.start) as usize);
-                found.writes.push((write.start, own));
-                data = rest;
-            }
-            expected = head.position + u64::from(head.blocks);
-        }
-        found.gaps.extend((expected < flushed).then_some(expected..flushed));
-        found
+    /// The position after the last one that fits, counted from the start.
+    pub fn end(&self) -> u64 {
+        self.start + u64::from(self.blocks)
     }
 
     pub(crate) fn check(&self) -> Result<(), DecodeError> {
@@ -172,6 +120,15 @@ impl FlushRecord {
         let blocks = (positions.end - position) as u32;
         let data_checksum = FlushRecord::checksum_of(&[]);
         FlushRecord { layer, position, flushed: 0, blocks, writes: Vec::new(), data_checksum }
+    }
+
+    /// The same head, at which a replay ends without a look at later ones. It differs only in its
+    /// first sector, so its write cannot tear.
+    pub fn voided(self) -> FlushRecord {
+        if self.blocks == FLUSH_LOG_BLOCKS {
+            return self;
+        }
+        FlushRecord { blocks: FLUSH_LOG_BLOCKS, data_checksum: !self.data_checksum, ..self }
     }
 
     /// Decodes the head at `at`.
@@ -216,12 +173,13 @@ impl FlushRecord {
         })
     }
 
-    fn data_len(&self) -> u64 {
+    /// The bytes of its data.
+    pub fn data_len(&self) -> u64 {
         self.writes.iter().map(|write| write.end - write.start).sum()
     }
 
     /// Its data at the start of `bytes`, if that is intact.
-    fn checked_data<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    pub fn checked_data<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let data = bytes.get(..self.data_len() as usize)?;
         (FlushRecord::checksum_of(data) == self.data_checksum).then_some(data)
     }
@@ -242,7 +200,7 @@ impl FlushRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::{self, VOLUME};
+    use crate::samples;
     use crate::testing::codec_tests;
 
     const LAYER: LayerRef = LayerRef { addr: BlockNo(2050), birth: 4 };
@@ -254,64 +212,9 @@ mod tests {
         decode: |bytes: &[u8], volume, at| FlushRecord::decode(bytes, volume, BlockNo(at)),
     }
 
-    /// A record that writes 512 bytes at the offset `position`.
-    fn record(layer: LayerRef, position: u64, flushed: u64) -> Vec<u8> {
-        let data = [position as u8; 512];
-        let writes = Vec::from_iter(std::iter::once(position..position + 512));
-        let data_checksum = FlushRecord::checksum_of(&data);
-        let head = FlushRecord { layer, position, flushed, blocks: 2, writes, data_checksum };
-        [&head.encode(VOLUME, LOG.block_at(position))[..], &data, &[0; BLOCK - 512]].concat()
-    }
-
-    /// The offsets of the writes, and the start and end of each gap.
-    fn scan(bytes: &[u8]) -> (Vec<u64>, Vec<u64>) {
-        let FlushedWrites { writes, gaps } = LOG.scan(bytes, VOLUME, LAYER);
-        assert!(writes.iter().all(|(at, data)| **data == [*at as u8; 512]));
-        let gaps = gaps.iter().flat_map(|gap| [gap.start, gap.end]).collect();
-        (writes.iter().map(|(at, _)| *at).collect(), gaps)
-    }
-
     #[test]
     fn a_record_wraps_around_the_end() {
         assert_eq!(Vec::from_iter(LOG.runs(805..807)), [(BlockNo(9005), 2)]);
         assert_eq!(Vec::from_iter(LOG.runs(807..809)), [(BlockNo(9007), 1), (BlockNo(9000), 1)]);
-        assert_eq!(Vec::from_iter(LOG.runs_from_start()), [(BlockNo(9005), 3), (BlockNo(9000), 5)]);
-    }
-
-    #[test]
-    fn an_invalid_record_ends_the_log_unless_a_later_one_calls_it_durable() {
-        let head = 100;
-        let data = BLOCK + 100;
-        for (flushed, damaged, writes, gaps) in [
-            (805, vec![], vec![805, 807, 809, 811], vec![]),
-            (807, vec![(1, head)], vec![805], vec![]),
-            (807, vec![(1, data)], vec![805], vec![]),
-            (809, vec![(1, head)], vec![805, 809, 811], vec![807, 809]),
-            (809, vec![(1, data), (2, head)], vec![805, 811], vec![807, 811]),
-            (808, vec![(1, head)], vec![805, 809, 811], vec![807, 809]),
-            (811, vec![(0, head), (2, data)], vec![807, 811], vec![805, 807, 809, 811]),
-            (811, vec![(2, head), (3, data)], vec![805, 807], vec![809, 811]),
-        ] {
-            let mut records = [805, 807, 809].map(|position| record(LAYER, position, 805)).to_vec();
-            records.push(record(LAYER, 811, flushed));
-            damaged.iter().for_each(|(index, at)| records[*index][*at] ^= 1);
-            assert_eq!(scan(&records.concat()), (writes, gaps), "{flushed} {damaged:?}");
-        }
-    }
-
-    #[test]
-    fn no_record_of_another_layer_or_an_earlier_round_is_replayed() {
-        let deleted = LayerRef { birth: 3, ..LAYER };
-        for other in [record(deleted, 807, 807), record(LAYER, 799, 799), record(LAYER, 815, 815)] {
-            let bytes = [record(LAYER, 805, 805), other, vec![0; 4 * BLOCK]].concat();
-            assert_eq!(scan(&bytes), (vec![805], vec![]));
-        }
-    }
-
-    #[test]
-    fn a_filler_bridges_a_gap() {
-        let filler = FlushRecord::filler(LAYER, 805..809).encode(VOLUME, LOG.block_at(805));
-        let bytes = [&filler[..], &[7; 3 * BLOCK], &record(LAYER, 809, 809), &[0; 2 * BLOCK]];
-        assert_eq!(scan(&bytes.concat()), (vec![809], vec![]));
     }
 }

@@ -55,7 +55,7 @@ pub use damage::{Damage, Part};
 pub use doorbell::{BellState, DOORBELL_LOCKS, Doorbell, Request};
 pub use entry_bytes::EntryBytes;
 pub use error::DecodeError;
-pub use flush_log::{FLUSH_LOG_BLOCKS, FlushLog, FlushRecord, FlushedWrites, RECORD_WRITES};
+pub use flush_log::{FLUSH_LOG_BLOCKS, FlushLog, FlushRecord, RECORD_WRITES};
 pub use geometry::{
     DOORBELLS, Geometry, HEARTBEAT_START, INIT_LIMIT_LOCK, JOURNAL_HEADERS, JOURNAL_ORPHANS,
     JOURNAL_RING, PlanError, RENAME_LOCK, SLOT_COUNT_MAX, Sizes,

@@ -2,11 +2,12 @@
 //!
 //! Invariant: a top that loses its log, or a record of it, is reported as possibly outdated.
 
-use lunfs_core::Result;
-use lunfs_format::{BlockNo, FlushRecord};
+use lunfs_core::journal::flush_log::{RecordedWrite, read_flush_log};
+use lunfs_core::{Error, Kind, Result};
+use lunfs_format::{BLOCK, BlockNo, EXTENT_BLOCKS, FlushRecord, Layer};
 
 use super::Model;
-use super::object::{Object, Trust, WHOLE};
+use super::object::{Extent, Object, Trust, WHOLE};
 use super::ranges::Ranges;
 use crate::report::Repair;
 
@@ -31,34 +32,86 @@ impl Model<'_> {
         }
     }
 
-    /// Replaces damaged records by empty ones, so that the later ones are replayed. Returns them.
+    /// Replaces lost records by empty ones, so that the later ones are replayed. Returns them.
     pub(super) async fn bridge_flush_logs(&mut self) -> Result<Vec<(BlockNo, Vec<u8>)>> {
-        let media = self.media;
         let mut fillers = Vec::new();
-        for object in self.objects.values_mut() {
-            let Some(log) = object.inode.layer.flush_log else { continue };
-            let bytes = media.flush_log(log).await?;
-            let found = log.scan(&bytes, media.volume(), object.id());
-            let is_overwritten = object.flush_log_blocks().is_some_and(|blocks| {
-                let overwritten = &self.source.evidence.overwritten;
-                self.space.doubtful.overlaps(&blocks)
-                    || overwritten.start < blocks.end && blocks.start < overwritten.end
-            });
-            if is_overwritten || !found.gaps.is_empty() || found.end() > object.inode.size {
-                object.map.doubts.insert(WHOLE);
+        let with_log =
+            |(at, object): (&BlockNo, &Object)| Some((*at, object.inode.layer.flush_log?));
+        for (top, log) in Vec::from_iter(self.objects.iter().filter_map(with_log)) {
+            let layer = self.objects[&top].id();
+            let read = async |at, count| self.readable(at, count).await;
+            let mut found = read_flush_log(log, self.media.volume(), layer, read).await?;
+            if let Some(error) = found.unreadable.take()
+                && self.source.evidence.view.is_none()
+            {
+                return Err(error);
             }
-            if found.end() > object.inode.size {
-                object.inode.layer.flush_log = None;
+            if found.end() > self.objects[&top].inode.size {
+                self.object(top).inode.layer.flush_log = None;
+                self.object(top).map.doubts.insert(WHOLE);
                 continue;
+            }
+            for write in &found.writes {
+                if !found.gaps.contains(&write.record) && !self.can_replay(top, write).await? {
+                    found.gaps.push(write.record.clone());
+                }
+            }
+            let blocks = self.objects[&top].flush_log_blocks().expect("it has a log");
+            let overwritten = &self.source.evidence.overwritten;
+            let is_overwritten = self.space.doubtful.overlaps(&blocks)
+                || overwritten.start < blocks.end && blocks.start < overwritten.end;
+            if is_overwritten || !found.gaps.is_empty() {
+                self.object(top).map.doubts.insert(WHOLE);
             }
             for gap in found.gaps {
                 let at = log.block_at(gap.start);
-                let filler = FlushRecord::filler(object.id(), gap).encode(media.volume(), at);
+                let filler = FlushRecord::filler(layer, gap).encode(self.media.volume(), at);
                 fillers.push((at, filler.to_vec()));
                 let name = format!("the record {at} of a flush log");
                 self.result.repairs.push(Repair::Object { name });
             }
         }
         Ok(fillers)
+    }
+
+    /// Whether the rest can be read of each block that a write covers in part.
+    async fn can_replay(&self, top: BlockNo, write: &RecordedWrite) -> Result<bool> {
+        let ends = [write.at, write.at + write.data.len() as u64];
+        for byte in ends.into_iter().filter(|byte| !byte.is_multiple_of(BLOCK as u64)) {
+            let Some(block) = self.block_behind(top, byte).await? else { continue };
+            self.media.blocks(block, 1).await?;
+            if self.source.evidence.is_unreadable(block, 1) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The block from which a layer shows this byte, unless it shows a zero.
+    async fn block_behind(&self, top: BlockNo, byte: u64) -> Result<Option<BlockNo>> {
+        let mask = 1 << (byte / BLOCK as u64 % u64::from(EXTENT_BLOCKS));
+        let mut next = Some(top);
+        while let Some(layer) = next.map(|at| &self.objects[&at]) {
+            for leaf in layer.map.leaves.iter().filter(|leaf| leaf.keys.contains(&byte)) {
+                for extent in self.source.entries(leaf).await?.iter().filter_map(Extent::of) {
+                    if extent.bytes(extent.entry.defined()).any(|bytes| bytes.contains(&byte)) {
+                        let valid = extent.blocks(extent.entry.mask & mask).next();
+                        return Ok(valid.map(|blocks| BlockNo(blocks.start)));
+                    }
+                }
+            }
+            let Layer { below, visible, .. } = layer.inode.layer;
+            next = if byte < visible { below.map(|below| below.addr) } else { None };
+        }
+        Ok(None)
+    }
+
+    /// Reads blocks, and fails also for those that the repair takes for damaged.
+    async fn readable(&self, at: BlockNo, count: usize) -> Result<Vec<u8>> {
+        let bytes = self.media.blocks(at, count).await?;
+        if self.source.evidence.is_unreadable(at, count) {
+            return Err(Error::new(Kind::Io, format!("block {at} cannot be read")));
+        }
+        Ok(bytes)
     }
 }

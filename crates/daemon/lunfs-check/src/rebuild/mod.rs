@@ -52,6 +52,7 @@ use super::media::Media;
 use super::report::Repair;
 use super::slots::Slots;
 use super::suspects::Suspects;
+use super::unreadable::Tolerant;
 
 pub(super) use self::wipes::Wipes;
 
@@ -68,9 +69,17 @@ pub(super) struct Evidence {
     pub lost_slots: Vec<SlotNo>,
     /// Blocks that only this repair's replay may have written.
     pub unwritten: BTreeSet<BlockNo>,
+    /// The view through which the volume is read, if unreadable blocks are given up.
+    pub view: Option<Tolerant>,
 }
 
 impl Evidence {
+    /// Whether a read of these blocks has given up one of them.
+    fn is_unreadable(&self, at: BlockNo, count: usize) -> bool {
+        let bytes = at.offset()..at.plus(count as u64).offset();
+        self.view.as_ref().is_some_and(|view| view.has_given_up(bytes))
+    }
+
     /// Whether the last changes under a lock may have been lost with a journal.
     fn is_abandoned(&self, lock: &Lock) -> bool {
         let is_lost =

@@ -54,7 +54,8 @@ impl Model<'_> {
         if root.trust == Trust::Lost {
             root.inode.mode = 0o755;
         }
-        self.deleted = content::deletions(&root.xattrs.list());
+        let damage = content::damage_list(&root.xattrs.list());
+        self.deleted = damage.iter().filter(|it| it.is_deleted).map(|it| it.object).collect();
         let mut wanted = references(&root);
         self.objects.insert(superblock.root, root);
         for journal in groups.journals.iter().filter(|journal| journal.has_begun) {

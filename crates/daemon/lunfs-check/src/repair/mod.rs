@@ -6,7 +6,6 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `unreadable` | takes unreadable blocks for damaged ones |
 //! | `head` | a new superblock, and the removal of partition tables |
 //! | `shared` | slots, system locks, and the locks and headers of journals |
 //! | `hosts` | recovers dead hosts, or gives up their journals |
@@ -16,7 +15,6 @@ mod head;
 mod hosts;
 mod patch;
 mod shared;
-mod unreadable;
 
 use std::rc::Rc;
 
@@ -26,7 +24,6 @@ use lunfs_core::{Boxed, Error, Identity, Kind, Overlay, Result, ensure_may_write
 use lunfs_format::{BLOCK, SECTOR, SUMMARY_START, Superblock, kind, kind_of};
 
 use self::hosts::Recovery;
-use self::unreadable::Tolerant;
 use super::loss::Loss;
 use super::media::Media;
 use super::outdated::ensure_whole;
@@ -34,6 +31,7 @@ use super::rebuild::{Evidence, Wipes, rebuild};
 use super::report::{Options, Repair, Report};
 use super::run::check;
 use super::suspects::Suspects;
+use super::unreadable::Tolerant;
 use super::unreplayed::GIVE_UP_ADVICE;
 
 pub use self::hosts::GivenUp;
@@ -93,7 +91,7 @@ pub fn repair<'a>(
     options: RepairOptions<'a>,
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
-        let readable = readable(env, options).lun;
+        let readable = readable(env, options).0.lun;
         let (assumed, _) = superblock(env, &*readable, options.volume).await?;
         let exclusion = exclude_hosts_of(env, identity, options.others_are_gone, &assumed).await?;
         let work = async {
@@ -147,7 +145,8 @@ pub fn dry_run<'a>(
     options: RepairOptions<'a>,
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
-        let (superblock, _) = superblock(env, &*readable(env, options).lun, options.volume).await?;
+        let (superblock, _) =
+            superblock(env, &*readable(env, options).0.lun, options.volume).await?;
         ensure_may_write(&superblock)?;
         ensure_no_heartbeats(env, &superblock, identity).await?;
         plan_repair(env, identity, options).await
@@ -160,11 +159,11 @@ fn plan_repair<'a>(
     options: RepairOptions<'a>,
 ) -> Boxed<'a, Result<Plan>> {
     Box::pin(async move {
-        let before = readable(env, options);
+        let (before, view) = readable(env, options);
         let shared = Draft::over(&before, options);
         let (superblock, is_new) = superblock(env, &*shared.env.lun, options.volume).await?;
         let mut superblock = with_repair_mark(&superblock, 0);
-        let (mut plan, mut evidence) = (Plan::default(), Evidence::default());
+        let (mut plan, mut evidence) = (Plan::default(), Evidence { view, ..Evidence::default() });
         plan.repairs = head::restore(&shared, &superblock, is_new, &mut evidence).await?;
         let mut report = shared.check().await?;
         for _ in 0..ROUNDS_MAX {
@@ -244,7 +243,8 @@ async fn repair_files(
     }
     let is_sound =
         may_mount && report.is_clean() && given_up.is_empty() && evidence.overwritten.is_empty();
-    if is_sound && wipes.is_empty() && evidence.lost_slots.is_empty() {
+    // The check takes an unreadable record of a flush log for the end of that log.
+    if is_sound && wipes.is_empty() && evidence.lost_slots.is_empty() && evidence.view.is_none() {
         return Ok(false);
     }
     let progress = draft.options.progress.unwrap_or(&|_, _| {});
@@ -272,11 +272,13 @@ async fn repair_files(
     Ok(true)
 }
 
-fn readable(env: &Env, options: RepairOptions<'_>) -> Env {
-    match options.give_up_unreadable {
-        true => Env { lun: Rc::new(Tolerant::new(&env.lun)), ..env.clone() },
-        false => env.clone(),
+/// The volume as the repair reads it, and the view in between, if it gives up unreadable blocks.
+fn readable(env: &Env, options: RepairOptions<'_>) -> (Env, Option<Tolerant>) {
+    if !options.give_up_unreadable {
+        return (env.clone(), None);
     }
+    let view = Tolerant::new(&env.lun);
+    (Env { lun: Rc::new(view.clone()), ..env.clone() }, Some(view))
 }
 
 /// The superblock, and whether it had to be inferred.

@@ -18,8 +18,8 @@ use lunfs_format::{
     Superblock,
 };
 
-use super::unreadable::Tolerant;
 use crate::media::PARALLEL;
+use crate::unreadable::Tolerant;
 
 #[derive(Clone, PartialEq, Eq)]
 struct Change {

@@ -198,7 +198,7 @@ impl Chains {
     }
 
     /// The same for work that neither reads nor keeps the current state of the disks, and so also
-    /// succeeds on a full volume or with a damaged flush log.
+    /// succeeds with a flush log that cannot be replayed.
     pub(crate) async fn lock_disks_unreplayed(
         &self,
         disks: &[FileId],

@@ -11,7 +11,8 @@
 //! | `cached` | loading the map cache of a caller that does direct I/O |
 //! | `transfer` | direct I/O from its permit to its end |
 //! | `sync` | `fsync` and `fdatasync` |
-//! | `flush_log` | a flush by records, and their replay |
+//! | `flush_log` | a flush by records |
+//! | `replay` | repeating the records of a dead host |
 //! | `offload` | zeroes and copies that the array writes |
 //! | `truncate` | changing the size |
 //! | `thick` | keeping a thick disk allocated as it grows |
@@ -41,6 +42,7 @@ pub(crate) mod offload;
 mod place;
 mod plan;
 mod read;
+mod replay;
 mod sync;
 pub(crate) mod thick;
 pub(crate) mod transfer;

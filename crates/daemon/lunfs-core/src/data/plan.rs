@@ -18,7 +18,7 @@ use crate::placement::Layout;
 use crate::store::allocate::Purpose;
 
 /// The blocks from the first to the last in `mask`, which is not empty.
-fn span(mask: u64) -> Range<u64> {
+pub(super) fn span(mask: u64) -> Range<u64> {
     mask.trailing_zeros().into()..(u64::BITS - mask.leading_zeros()).into()
 }
 
@@ -258,7 +258,7 @@ impl DataPath {
     }
 
     /// Fills the `missing` blocks from the backing chain. `buffer` starts at block `first`.
-    async fn copy_up(
+    pub(super) async fn copy_up(
         &self,
         chain: &Chain,
         index: u64,
@@ -280,7 +280,7 @@ impl DataPath {
     }
 
     /// Returns the `blocks` of an extent: those that are valid and `wanted`, and zeroes otherwise.
-    async fn read_blocks(
+    pub(super) async fn read_blocks(
         &self,
         entry: &MapEntry,
         wanted: u64,

@@ -49,21 +49,48 @@ impl DataPath {
 
     async fn sync_once(&self, file: FileId, times: Times, recall: Recall) -> Result<bool> {
         let last_top = || self.inodes.last_top(file);
-        let log = last_top().and_then(|top| Some((top, self.inodes.own_flush_log(top)?)));
-        // R52: no record may stay that is older than a write which becomes durable here.
-        let cut = match log {
-            Some((top, log)) => Box::pin(log.records.cut()).await.map(|cut| (top, log, cut)),
-            None => None,
-        };
-        let top = last_top();
-        self.log_changes(file, top, times, recall).await?;
-        if let Some((top, log, cut)) = &cut {
-            Box::pin(self.inodes.move_flush_log_start(*top, &log.records, *cut)).await?;
+        // A second round follows only a full pool, on which no further log is opened.
+        loop {
+            let log = last_top().and_then(|top| Some((top, self.inodes.own_flush_log(top)?)));
+            // R52: no record may stay that is older than a write which becomes durable here.
+            let cut = match log {
+                Some((top, log)) => Box::pin(log.records.cut()).await.map(|cut| (top, log, cut)),
+                None => None,
+            };
+            let top = last_top();
+            self.log_changes(file, top, times, recall).await?;
+            let Some((of_log, log, cut)) = cut else {
+                return self.commit_changes(file, top, times).await;
+            };
+            let records = &log.records;
+            let is_moved = Box::pin(self.inodes.move_flush_log_start(of_log, records, cut)).await?;
+            let has_times = self.commit_changes(file, top, times).await?;
+            if !is_moved && !cut.is_last {
+                records.give_up_records();
+                continue;
+            }
+            if !is_moved {
+                // After the commit: a crash in between would leave neither records nor maps.
+                Box::pin(self.inodes.void_flush_log(of_log, records, cut)).await?;
+            }
+            // Last: a crash before this may replay the records.
+            records.retire(cut);
+            return Ok(has_times);
         }
-        let has_times = self.commit_changes(file, top, times).await?;
-        // After the commit: a crash before it replays these records.
-        cut.into_iter().for_each(|(_, log, cut)| log.records.retire(cut));
-        Ok(has_times)
+    }
+
+    /// Closes the flush logs that are idle, and all of them if space is short.
+    pub(crate) async fn trim_flush_logs(&self) -> Result<()> {
+        for (top, log) in self.inodes.spare_flush_logs() {
+            // Retired first, while the guest runs on. The closing then waits for no commit.
+            log.records.give_up_records();
+            if log.records.has_live_records() {
+                let sync = async || self.sync_once(log.disk, Times::Later, Recall::Nothing).await;
+                self.store.retry_for_space(sync).await?;
+            }
+            self.inodes.lock_and_close_flush_log(top).await?;
+        }
+        Ok(())
     }
 
     /// Flushes the data of a file and its top, and turns their changes into transactions.

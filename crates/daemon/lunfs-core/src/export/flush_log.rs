@@ -56,13 +56,13 @@ async fn open(volume: &Volume, disk: FileId, log: &RedoLog, blocks: u32) -> Resu
         return Ok(());
     }
     // The guards end all writes that no entry or map cache knows of.
-    let (_disk, top, guard) = volume.chains.lock_disk(disk).await?;
+    let (of_disk, top, of_top) = volume.chains.lock_disk(disk).await?;
     // The replay of a partial write would need the source.
     let may_open = volume.chains.source_mode(disk).await?.is_none()
         && log.is_armed()
         && volume.inodes.own_flush_log(top).is_none();
     match may_open {
-        true => volume.inodes.open_flush_log(&guard, &log.buffer, blocks).await,
+        true => volume.inodes.open_flush_log(disk, [of_disk, of_top], &log.buffer, blocks).await,
         false => Ok(()),
     }
 }

@@ -2,7 +2,7 @@
 //! that cannot be freed.
 //!
 //! Invariants:
-//! - Only a block that `probe` has confirmed is listed.
+//! - Only a block that `probe` has confirmed is listed, or a flush log whose replay has failed.
 //! - No block is freed or reused because of the list while the volume is mounted. The blocks of a
 //!   damaged file that is deleted stay allocated, and its entry tells the checker why.
 
@@ -75,9 +75,30 @@ impl Files {
         self.store.journal().checkpoint(&self.device).await
     }
 
+    /// Shows all hosts and the checker that a replay has failed with `error`, and has it repeated
+    /// in the background. Fails only after a self-fence. The caller holds no guard.
+    pub(crate) async fn record_failed_replay(&self, error: &Error) -> Result<()> {
+        let Some(log) = error.failed_replay() else { return Ok(()) };
+        // This host shows it even if it cannot write the list.
+        self.locks.suspects.add(log);
+        let record = async {
+            let _operation = self.lifecycle.operation()?;
+            let mut tx = self.store.begin(4, Purpose::Metadata).await?;
+            tx.list_orphan(Orphan::Layer(log.object.into()));
+            tx.finish().await?;
+            self.change_damage_list(&[Change::Add(log)]).await?;
+            self.publish_damage_list().await
+        };
+        match record.await {
+            Err(e) if e.kind == Kind::Stopped => Err(e),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
     /// The damage of a file or layer that has caused `error`, if it is confirmed.
     pub(crate) async fn confirm_cause(&self, error: &Error) -> Result<Option<Damage>> {
-        let Some(suspect) = error.suspect.as_deref().filter(|it| it.part != Part::Group) else {
+        let is_metadata = |it: &&Damage| it.part != Part::Group && !it.part.is_flush_log();
+        let Some(suspect) = error.suspect.as_deref().filter(is_metadata) else {
             return Ok(None);
         };
         Ok(match self.confirm_damage(*suspect).await? {

@@ -2,13 +2,15 @@
 //!
 //! ```text
 //!  none --open--> own --a commit: move the start--> own
-//!   ^              |  '--this host dies--> abandoned --any host: replay (data/flush_log.rs)--.
-//!   '----close-----'-------------------------------------------------------------------------'
+//!   ^              |  '--this host dies--> abandoned --any host: replay (data/replay.rs)--.
+//!   '----close-----'----------------------------------------------------------------------'
 //! ```
 //!
 //! Invariants:
-//! - A log is *own* from its durable opening to its durable closing, and this host holds the top
-//!   meanwhile. Any other log that an inode names is abandoned.
+//! - A log is *own* from its opening to its closing, and this host holds the top meanwhile. Any
+//!   other log that an inode names is abandoned.
+//! - A guest waits for no transaction that changes only an empty log: a full thin pool may hold the
+//!   journal up.
 //! - A log is closed before a change that is not its client's, before its top is frozen or
 //!   replaced, and before a release.
 
@@ -17,16 +19,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lunfs_format::{EXTENT_BLOCKS, FLUSH_LOG_BLOCKS, FlushLog};
+use lunfs_format::{EXTENT_BLOCKS, FLUSH_LOG_BLOCKS, FlushLog, FlushRecord};
 
 use super::Inodes;
 use super::state::InodeState;
+use crate::device::policy::Origin;
 use crate::env::Instant;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::lock::table::WriteGuard;
 use crate::log_buffer::{Cut, LogBuffer};
 use crate::map_cache::Recall;
 use crate::store::allocate::{Purpose, Reservation};
+use crate::store::orphan::Orphan;
 use crate::store::transaction::Transaction;
 use crate::types::FileId;
 
@@ -56,6 +60,7 @@ impl Default for FlushLogLimits {
 
 /// A flush log that this host writes.
 pub(crate) struct OwnFlushLog {
+    pub disk: FileId,
     pub records: Arc<LogBuffer>,
     blocks: u32,
     /// When it was last known to have served a flush.
@@ -99,29 +104,33 @@ impl Inodes {
         (blocks > 0 && has_room && !self.device.is_pool_full()).then_some(blocks)
     }
 
-    /// Gives a top a log for the entries of `records`.
+    /// Gives the top of a disk a log for the entries of `records`.
     pub(crate) async fn open_flush_log(
         &self,
-        guard: &WriteGuard,
+        disk: FileId,
+        guards: [WriteGuard; 2],
         records: &Arc<LogBuffer>,
         blocks: u32,
     ) -> Result<()> {
-        let top = guard.entry.file();
+        let top = guards[1].entry.file();
         assert!(self.current_ref(top).layer.flush_log.is_none(), "a top has one flush log");
         let mut tx = self.store.begin(IMAGES, Purpose::New).await?;
         let reserved = self.reserve_flush_log(blocks).await?;
         let log = FlushLog::new(reserved.start, reserved.len as u32, self.device.nonce());
         tx.use_reserved(reserved);
+        // The host that recovers this one finds the log by that.
+        tx.list_orphan(Orphan::Layer(top));
         self.set_flush_log(tx, top, Some(log)).await?;
+        records.open_flush_log(self.sb.volume, top.into(), log);
+        let used = Cell::new(self.device.now());
+        let own = OwnFlushLog { disk, records: Arc::clone(records), blocks: log.blocks, used };
+        self.state(top).flush_log.replace(Some(Rc::new(own)));
+        drop(guards);
         // Before the first record: after a crash in between, no replay would find a flushed write.
-        let committed = self.store.journal().commit(&self.device).await;
-        committed.inspect(|()| {
-            records.open_flush_log(self.sb.volume, top.into(), log);
-            let used = Cell::new(self.device.now());
-            let own = OwnFlushLog { records: Arc::clone(records), blocks: log.blocks, used };
-            self.state(top).flush_log.replace(Some(Rc::new(own)));
-            self.device.count(|c| c.flush_logs_opened += 1);
-        })
+        self.store.journal().commit(&self.device).await?;
+        records.begin_records(log);
+        self.device.count(|c| c.flush_logs_opened += 1);
+        Ok(())
     }
 
     /// The longest of a few runs, up to `blocks`.
@@ -148,6 +157,7 @@ impl Inodes {
         log: Option<FlushLog>,
     ) -> Result<()> {
         self.locks.assert_guarded(top);
+        tx.set_not_needed();
         let mut inode = self.store.cached_inode(top.addr);
         inode.layer.flush_log = log;
         tx.put_inode(top.addr, inode);
@@ -158,25 +168,75 @@ impl Inodes {
         Ok(())
     }
 
-    /// Logs a new start. The writes before `cut` are flushed, and their maps are logged: the
-    /// journal's order keeps a crash from leaving the start without them (R44).
+    /// Commits a new start. `false`: the array's pool holds the journal up.
+    ///
+    /// The writes before `cut` are flushed, and their maps are logged: the journal's order keeps a
+    /// crash from leaving the start without them (R44).
     pub(crate) async fn move_flush_log_start(
         &self,
         top: FileId,
         records: &LogBuffer,
         cut: Cut,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         if !records.is_start_before(cut) {
-            return Ok(());
+            return Ok(true);
         }
-        let _guard = match self.locks.acquire_recalling(top.into(), Recall::Nothing).await {
-            Err(e) if e.kind == Kind::Stale && !records.is_start_before(cut) => return Ok(()),
+        if self.device.is_metadata_held() {
+            return Ok(false);
+        }
+        if let Some((_guard, log)) = self.lock_flush_log(top, records, cut, Recall::Nothing).await?
+            && log.start < cut.position
+        {
+            let tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
+            records.note_logged_start(cut);
+            self.set_flush_log(tx, top, Some(FlushLog { start: cut.position, ..log })).await?;
+        }
+        self.store.journal().commit_for_data(&self.device, &[]).await
+    }
+
+    /// Hides all records from a replay, by overwrites that need no space in the array's pool. Their
+    /// writes and maps are durable.
+    pub(crate) async fn void_flush_log(
+        &self,
+        top: FileId,
+        records: &LogBuffer,
+        cut: Cut,
+    ) -> Result<()> {
+        let locked = self.lock_flush_log(top, records, cut, Recall::KeepMap).await?;
+        let Some((_guard, log)) = locked else { return Ok(()) };
+        // A crash in between replays all records or the last ones, and no write contradicts them.
+        for (start, is_written) in records.possible_starts(cut) {
+            let at = log.block_at(start);
+            let bytes = self.device.read_for(Origin::Guest, at, 1).await?;
+            let head = FlushRecord::decode(&bytes, self.sb.volume, at).ok();
+            match head.filter(|head| head.position == start) {
+                Some(head) => {
+                    let void = head.voided().encode(self.sb.volume, at).to_vec();
+                    self.device.write_for(Origin::Guest, at, void, true).await?;
+                }
+                None if is_written => return Err(Error::damaged(at, "it is no flush record")),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Locks a top, unless the records before `cut` are retired or their log is closed.
+    async fn lock_flush_log(
+        &self,
+        top: FileId,
+        records: &LogBuffer,
+        cut: Cut,
+        recall: Recall,
+    ) -> Result<Option<(WriteGuard, FlushLog)>> {
+        let guard = match self.locks.acquire_recalling(top.into(), recall).await {
+            Err(e) if e.kind == Kind::Stale && !records.is_start_before(cut) => return Ok(None),
             guard => guard?,
         };
-        let log = self.current_ref(top).layer.flush_log.filter(|_| records.is_start_before(cut));
-        let Some(log) = log.filter(|log| log.start < cut.position) else { return Ok(()) };
-        let tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
-        self.set_flush_log(tx, top, Some(FlushLog { start: cut.position, ..log })).await
+        if !records.is_start_before(cut) {
+            return Ok(None);
+        }
+        Ok(self.current_ref(top).layer.flush_log.map(|log| (guard, log)))
     }
 
     /// Closes this host's log of a top, if there is one. The guard has recalled all cached I/O.
@@ -212,8 +272,10 @@ impl Inodes {
         let mut tx = self.store.begin(IMAGES, Purpose::Metadata).await?;
         tx.free_run(log.at, log.blocks.into());
         self.set_flush_log(tx, top, None).await?;
-        // Before any write without a record: after a crash in between, the replay would undo it.
-        self.store.journal().commit(&self.device).await?;
+        if own.as_ref().is_none_or(|own| own.records.has_live_records()) {
+            // Before any write without a record: after a crash in between, a replay would undo it.
+            self.store.journal().commit(&self.device).await?;
+        }
         if let Some(own) = own {
             self.count_flushes(&own);
             own.records.end_flush_log();
@@ -230,17 +292,16 @@ impl Inodes {
         }
     }
 
-    /// Closes the logs that are idle, and all of them if space is short.
-    pub(crate) async fn trim_flush_logs(&self) -> Result<()> {
-        for (top, log) in self.own_flush_logs() {
-            self.count_flushes(&log);
+    /// The logs that are idle, and all of them if space is short, with their tops.
+    pub(crate) fn spare_flush_logs(&self) -> Vec<(FileId, Rc<OwnFlushLog>)> {
+        let mut logs = self.own_flush_logs();
+        logs.iter().for_each(|(_, log)| self.count_flushes(log));
+        logs.retain(|(_, log)| {
             let is_idle = self.device.now() >= log.used.get() + self.flush_log_limits.get().idle;
             let is_short = self.store.available_blocks() < ROOM_TO_OPEN / 2 * u64::from(log.blocks);
-            if is_idle || is_short || log.records.is_flush_log_closing() {
-                self.lock_and_close_flush_log(top).await?;
-            }
-        }
-        Ok(())
+            is_idle || is_short || log.records.is_flush_log_closing()
+        });
+        logs
     }
 
     /// Closes all logs of this host.
@@ -251,7 +312,7 @@ impl Inodes {
         Ok(())
     }
 
-    async fn lock_and_close_flush_log(&self, top: FileId) -> Result<()> {
+    pub(crate) async fn lock_and_close_flush_log(&self, top: FileId) -> Result<()> {
         let close = async || match self.own_flush_log(top) {
             Some(_) => self.close_flush_log(&self.locks.acquire(top).await?).await,
             None => Ok(()),

@@ -205,7 +205,7 @@ impl Inodes {
             Err(e) => return Err((extents, e)),
         };
         if extents.is_empty() && self.has_only_new_times_guarded(state) {
-            tx.set_only_times();
+            tx.set_not_needed();
         }
         let mut map = match state.pending.borrow().as_ref().map(|p| p.inode.content.clone()) {
             Some(Content::Tree(map)) => map,

@@ -9,19 +9,21 @@
 //! - R51: a flush does without a commit only if each entry since the last one has a record.
 //! - R52: an entry is dropped only after its record is retired. The place of a record is reused
 //!   only when it is retired and not in flight.
+//! - R55: the live records leave as many places unused as their writes touch blocks of the disk.
 //! - Records have the order of their entries, and no two recorded writes overlap in both time and
 //!   space.
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use lunfs_format::{BLOCK, BlockNo, FlushLog, FlushRecord, LayerRef, RECORD_WRITES, VolumeId};
 
 use super::{LogBuffer, LogFile, State};
+use crate::units::block_range;
 
 /// The longest write that gets a record. Its data is in the redo log before its entry begins.
 pub const RECORDED_MAX: u64 = 64 << 10;
@@ -57,6 +59,10 @@ pub(super) struct Records {
     log: FlushLog,
     /// The durable start, and the end of the last record.
     live: Range<u64>,
+    /// The blocks of the disk that the retired writes have touched, and that all writes have.
+    touched: Range<u64>,
+    /// The later starts that the journal has, but not durably.
+    logged_starts: BTreeSet<u64>,
     /// By position.
     unwritten: BTreeMap<u64, Unwritten>,
     /// No published entry has its record at this position or a later one.
@@ -70,6 +76,8 @@ pub(super) struct Records {
     retired: u64,
     /// The redo log has been disarmed, and no longer tells what the records name.
     pub is_closing: bool,
+    /// No further record is made or sent.
+    is_given_up: bool,
     /// The flushes without a commit, since `take_flush_count`.
     flushes: u64,
 }
@@ -82,6 +90,9 @@ pub(crate) struct Cut {
     pub position: u64,
     /// The first entry that it does not cover.
     sequence: u64,
+    touched: u64,
+    /// No record follows.
+    pub is_last: bool,
 }
 
 /// A record on its way to the LUN. Dropping it leaves it to be sent again.
@@ -111,7 +122,7 @@ pub enum FlushStep {
     Wait,
     /// It flushes the LUN.
     FlushLun,
-    /// It commits after all, since the log is being closed.
+    /// It commits after all, since the log is being closed or was given up.
     Commit,
 }
 
@@ -136,7 +147,10 @@ impl Records {
         };
         let end = position + FlushRecord::blocks_for(data_len);
         let oldest = self.unwritten.keys().next().map_or(u64::MAX, |position| *position);
-        if end - oldest.min(self.live.start) > self.log.blocks.into() {
+        let blocks = block_range(range.start, range.end);
+        let touched = self.touched.end + (blocks.end - blocks.start);
+        let withheld = touched - self.touched.start;
+        if end - oldest.min(self.live.start) + withheld > self.log.blocks.into() {
             return None;
         }
         let new = || Unwritten { writes: Vec::new(), data_len, stage: Stage::Open };
@@ -144,7 +158,12 @@ impl Records {
         record.writes.push((range, data_at));
         record.data_len = data_len;
         self.live.end = end;
+        self.touched.end = touched;
         Some(position)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.is_closing || self.is_given_up
     }
 
     fn unsent(&self) -> impl Iterator<Item = u64> {
@@ -183,7 +202,8 @@ impl Records {
 
     /// Whether a commit must begin so that the log does not fill up.
     pub fn is_half_full(&self) -> bool {
-        self.cut <= self.retired && self.live.end - self.live.start > u64::from(self.log.blocks) / 2
+        let used = self.live.end - self.live.start + (self.touched.end - self.touched.start);
+        self.cut <= self.retired && used > u64::from(self.log.blocks) / 2
     }
 
     /// The entries before this one are durable, and have no live record.
@@ -200,6 +220,7 @@ impl State {
         let overlaps = |other: &Range<u64>| other.start < range.end && range.start < other.end;
         // While the next flush commits anyway, a record would be wasted.
         let is_wanted = records.uncovered <= records.cut.max(self.durable)
+            && !records.is_given_up
             && (1..=RECORDED_MAX).contains(&(range.end - range.start))
             && !self.in_flight.values().any(overlaps);
         let position =
@@ -229,7 +250,7 @@ impl State {
 }
 
 impl LogBuffer {
-    /// Starts to use an empty flush log, which the inode of `layer` names durably.
+    /// Takes an empty flush log. All flushes commit until `begin_records`.
     pub(crate) fn open_flush_log(&self, volume: VolumeId, layer: LayerRef, log: FlushLog) {
         let mut state = self.lock();
         assert!(state.records.is_none(), "a disk has one flush log");
@@ -238,15 +259,32 @@ impl LogBuffer {
             layer,
             log,
             live: log.start..log.start,
+            touched: 0..0,
+            logged_starts: BTreeSet::new(),
             unwritten: BTreeMap::new(),
             needed: log.start,
             flushed: log.start,
-            uncovered: state.next,
+            uncovered: u64::MAX,
             cut: 0,
             retired: 0,
             is_closing: !state.is_armed,
+            is_given_up: false,
             flushes: 0,
         });
+    }
+
+    /// Starts to use that log, which its inode names durably.
+    pub(crate) fn begin_records(&self, log: FlushLog) {
+        let state = &mut *self.lock();
+        let next = state.next;
+        if let Some(records) = state.records_of(LogId(log.start)) {
+            records.uncovered = next;
+        }
+    }
+
+    /// Whether a replay could find a record.
+    pub(crate) fn has_live_records(&self) -> bool {
+        self.lock().records.as_ref().is_some_and(|records| !records.live.is_empty())
     }
 
     /// Sends no further record. None is in flight, so the blocks may be freed.
@@ -286,7 +324,9 @@ impl LogBuffer {
 
     /// Makes all further flushes commit. The log then counts as idle.
     pub(crate) fn give_up_records(&self) {
-        self.lock().require_commit_before(u64::MAX);
+        if let Some(records) = &mut self.lock().records {
+            records.is_given_up = true;
+        }
     }
 
     /// Precedes a commit: ends the last record, and waits for the changes that have begun.
@@ -297,7 +337,13 @@ impl LogBuffer {
             let open = records.unwritten.values_mut().filter(|record| record.stage == Stage::Open);
             open.for_each(|record| record.stage = Stage::Sealed);
             records.cut = state.next;
-            Cut { id: records.id(), position: records.live.end, sequence: state.next }
+            Cut {
+                id: records.id(),
+                position: records.live.end,
+                sequence: state.next,
+                touched: records.touched.end,
+                is_last: records.is_given_up,
+            }
         };
         loop {
             let ended = self.ended.notified();
@@ -313,10 +359,31 @@ impl LogBuffer {
         self.lock().records_of(cut.id).is_some_and(|records| records.live.start < cut.position)
     }
 
-    /// Follows the commit, which has made that start durable.
+    /// Precedes the transaction that moves the start to this cut.
+    pub(crate) fn note_logged_start(&self, cut: Cut) {
+        if let Some(records) = self.lock().records_of(cut.id) {
+            records.logged_starts.insert(cut.position);
+        }
+    }
+
+    /// The positions before the last cut at which a replay may begin, oldest first, and whether the
+    /// LUN has completed the record there. No record is in flight.
+    pub(crate) fn possible_starts(&self, cut: Cut) -> Vec<(u64, bool)> {
+        let mut state = self.lock();
+        let Some(records) = state.records_of(cut.id) else { return Vec::new() };
+        assert!(cut.is_last, "R52: no replay would reach a later record");
+        assert_eq!(records.unsent().count(), records.unwritten.len(), "none lands afterwards");
+        let all = [&records.live.start].into_iter().chain(&records.logged_starts).copied();
+        let live = all.filter(|start| *start < cut.position);
+        live.map(|start| (start, !records.unwritten.contains_key(&start))).collect()
+    }
+
+    /// Follows the commit that has made that start durable, or the voiding of all earlier ones.
     pub(crate) fn retire(&self, cut: Cut) {
         if let Some(records) = self.lock().records_of(cut.id) {
             records.live.start = records.live.start.max(cut.position);
+            records.logged_starts.retain(|start| *start > cut.position);
+            records.touched.start = records.touched.start.max(cut.touched);
             records.retired = records.retired.max(cut.sequence);
             records.forget_retired();
         }
@@ -331,7 +398,7 @@ impl LogBuffer {
         allocate: impl FnOnce(usize) -> B,
     ) -> Option<(SentRecord, B)> {
         let state = &mut *self.lock();
-        let records = state.records.as_mut().filter(|records| !records.is_closing)?;
+        let records = state.records.as_mut().filter(|records| !records.is_stopped())?;
         let position = records.unsent().next()?;
         let record = records.unwritten.get_mut(&position).expect("it was just found");
         record.stage = Stage::Sent;
@@ -378,7 +445,8 @@ impl RecordFlush {
     /// What it does next.
     pub fn step(&self) -> FlushStep {
         let mut state = self.buffer.lock();
-        let Some(records) = state.records_of(self.id).filter(|records| !records.is_closing) else {
+        let Some(records) = state.records_of(self.id).filter(|records| !records.is_stopped())
+        else {
             return FlushStep::Commit;
         };
         let needed = records.live.start.min(self.needed)..self.needed;

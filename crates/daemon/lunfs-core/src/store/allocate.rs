@@ -39,7 +39,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lunfs_format::{Bitmap, BlockNo, Geometry, Group, Lock, LockObject};
 
-pub(super) use self::headroom::Caller;
 use self::headroom::Headroom;
 use self::summary::{GroupSpace, RunRequest, Summary, Totals};
 use super::Store;

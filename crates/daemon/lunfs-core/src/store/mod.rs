@@ -76,8 +76,8 @@ pub struct Store {
     pub(crate) reaping: Mutex<()>,
     /// The last journal record that removes set-id bits or capabilities; 0: none.
     privileges_lost: Cell<u64>,
-    /// Decides which reserves the operation being polled may use.
-    caller: Cell<allocate::Caller>,
+    /// The operation being polled must leave the reserve for root.
+    is_for_user: Cell<bool>,
     /// The last search for space that failed.
     failed_search: Mutex<FailedSearch>,
     /// Held while the board or a batch of groups is read.
@@ -104,7 +104,7 @@ impl Store {
             orphan_list: OnceCell::default(),
             reaping: Mutex::default(),
             privileges_lost: Cell::default(),
-            caller: Cell::default(),
+            is_for_user: Cell::default(),
             failed_search: Mutex::default(),
             figure: Mutex::default(),
             summary_min: Cell::new(allocate::figure::SUMMARY_MIN),

@@ -47,7 +47,7 @@ pub struct Transaction<'v> {
     orphan_guard: Option<WriteGuard>,
     admission: Admission,
     purpose: Purpose,
-    has_only_times: bool,
+    is_needed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,7 @@ impl Store {
             orphan_guard: None,
             admission,
             purpose,
-            has_only_times: false,
+            is_needed: true,
         })
     }
 }
@@ -92,8 +92,8 @@ impl<'v> Transaction<'v> {
     }
 
     /// Declares that no data sync depends on this transaction.
-    pub fn set_only_times(&mut self) {
-        self.has_only_times = true;
+    pub fn set_not_needed(&mut self) {
+        self.is_needed = false;
     }
 
     /// Stages a new inode in reserved blocks.
@@ -211,7 +211,7 @@ impl<'v> Transaction<'v> {
             };
             freed_now.iter().map(freed).collect()
         };
-        if !self.has_only_times {
+        if self.is_needed {
             self.store.journal().note_needed(blocks.iter().map(|(_, lock, _)| *lock));
         }
         self.store.alloc.borrow_mut().quarantine(&freed);

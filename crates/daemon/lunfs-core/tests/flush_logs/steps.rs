@@ -2,7 +2,6 @@
 
 use futures_util::future::select;
 use lunfs_core::{DirectPermit, SourceMode};
-use lunfs_format::Inode;
 
 use super::*;
 use crate::support::sources::Remote;
@@ -29,9 +28,13 @@ fn the_top_names_its_log_durably_before_the_first_record() {
         guest.lun.once(Fault::Hold, |request| request.writes(kind::JOURNAL_RECORD));
         let [opening] = guest.lun.wait_held().await;
         sleep(&guest.env, 20).await;
-        assert!(!guest.has_log());
+        let opened = guest.host.counters().flush_logs_opened;
+        guest.lun.set_rule(|request| request.writes(kind::FLUSH_RECORD).then_some(Fault::Hang));
+        guest.export.write(0, &[1; B as usize]).await;
+        within(&guest.env, 50, guest.flush()).await;
+        guest.lun.clear_rules();
         guest.lun.release(&opening);
-        until(guest, || guest.has_log()).await;
+        until(guest, || guest.host.counters().flush_logs_opened > opened).await;
         guest.record(2 * B, B, 1).await;
     };
     assert_durable(work, &[(0, 3 * B, 1)]);
@@ -70,7 +73,7 @@ fn a_replay_makes_its_writes_durable_before_it_frees_the_log() {
         };
         after_death(work, async |remains| {
             remains.lun.lose_power();
-            remains.recover(async |_| {}).await;
+            remains.recover_host().await;
             let host = mount(&remains.env, "b").await;
             assert_eq!(served(&[&host], host.data.read(remains.disk, at, 1)).await, Ok(vec![2]));
             assert!(host.counters().flush_log_writes_replayed >= 2);
@@ -119,7 +122,7 @@ fn a_log_ends_soon_after_its_client_and_before_any_further_write() {
 
 #[test]
 fn the_records_that_wrap_around_the_end_of_a_log_are_replayed() {
-    for earlier in 10..16 {
+    for earlier in 26..32 {
         let work = async |guest: &Guest| {
             for block in 0..earlier + 6 {
                 if block <= earlier {
@@ -157,7 +160,7 @@ fn a_record_with_a_write_beyond_the_end_of_its_disk_is_damage() {
         let work = async |guest: &Guest| guest.record(0, B, 1).await;
         after_death(work, async |remains| {
             remains.lun.lose_power();
-            remains.recover(async |_| {}).await;
+            remains.recover_host().await;
             let (at, head) = remains.records().remove(0);
             let forged = FlushRecord { writes: Vec::from_iter(Some(end - B..end)), ..head };
             remains.lun.put(at.offset(), &forged.encode(remains.host.superblock().volume, at)[..]);
@@ -172,7 +175,7 @@ fn a_record_with_a_write_beyond_the_end_of_its_disk_is_damage() {
 fn a_log_outside_the_allocation_groups_is_damage_and_is_not_read() {
     let work = async |guest: &Guest| guest.record(0, B, 1).await;
     after_death(work, async |remains| {
-        remains.recover(async |_| {}).await;
+        remains.recover_host().await;
         let top = remains.records().remove(0).1.layer.into();
         let misplace = |top: &mut Inode| {
             top.layer.flush_log.as_mut().expect("a log").at = BlockNo(1 << 40);

@@ -56,6 +56,8 @@ fn rows(ShownDamage { damage, paths }: &ShownDamage, may_list: MayList<'_>) -> V
         Part::Lock => ("lock", "unknown"),
         Part::Inode => ("inode", "unknown"),
         Part::Node => ("node", "unknown"),
+        Part::FlushLog => (Damage::FLUSH_LOG, "unknown"),
+        Part::FlushLogSpace => (Damage::FLUSH_LOG_SPACE, "unknown"),
         Part::Group if lunfs_format::SUPERBLOCK_COPIES.contains(&damage.block) => {
             ("superblock", "volume")
         }

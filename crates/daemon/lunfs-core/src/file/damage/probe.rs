@@ -127,7 +127,7 @@ impl Files {
         let state = lock.map(|lock| classify(&lock, self.members.me(), incarnation_of));
         Ok(match (reading, state) {
             (Reading::Invalid(damage, _), Some(LockState::Held(_)))
-                if damage.part != Part::Lock =>
+                if damage.part != Part::Lock && !damage.part.is_flush_log() =>
             {
                 Reading::Contended
             }
@@ -193,6 +193,10 @@ impl Files {
         unlocked: &[u8],
     ) -> Result<Reading> {
         let (lock, at) = (suspect.object.addr, suspect.block);
+        if suspect.part.is_flush_log() {
+            let stays = inode.layer.flush_log.is_some_and(|log| log.block_at(log.start) == at);
+            return Ok(if stays { Reading::Invalid(suspect, Vec::new()) } else { Reading::Sound });
+        }
         let is_sound = suspect.part != Part::Node
             || self.valid_node(lock, at).await?.is_some()
             || !self.may_refer_to(lock, inode, at).await?;

@@ -19,6 +19,7 @@ fn place(blocks: u32) -> FlushLog {
 
 pub(crate) fn open_log(log: &LogBuffer, blocks: u32) {
     log.open_flush_log(VOLUME, LAYER, place(blocks));
+    log.begin_records(place(blocks));
 }
 
 fn opened(blocks: u32) -> Arc<LogBuffer> {
@@ -64,12 +65,11 @@ fn a_replay_finds_the_data_of_all_writes_of_a_record() {
     let log = opened(8);
     write(&log, 512, 512);
     write(&log, 8 * B, B);
-    let (_, mut bytes) = log.take_record(|len| vec![0xee; len]).expect("a record");
+    let (_, bytes) = log.take_record(|len| vec![0xee; len]).expect("a record");
     assert_eq!(bytes.len(), 3 * BLOCK);
-    bytes.resize(8 * BLOCK, 0);
-    let found = place(8).scan(&bytes, VOLUME, LAYER).writes;
-    let [(512, first), (second_at, second)] = found[..] else { panic!("{found:?}") };
-    assert_eq!((first.len(), second_at, second.len()), (512, 8 * B, BLOCK));
+    let head = FlushRecord::decode(&bytes[..BLOCK], VOLUME, place(8).at).expect("a head");
+    assert_eq!(head.writes, [512..1024, 8 * B..9 * B]);
+    let (first, second) = head.checked_data(&bytes[BLOCK..]).expect("its data").split_at(512);
     assert_eq!(second, [first[0] + 1; BLOCK], "each has the bytes of its own page");
 }
 
@@ -176,7 +176,7 @@ fn a_cut_ends_the_last_record_and_waits_for_the_changes_before_it() {
 #[test]
 fn a_place_is_reused_only_when_its_record_is_retired_and_not_in_flight() {
     for is_in_flight in [false, true] {
-        let log = opened(5);
+        let log = opened(8);
         write(&log, 0, B);
         let late = take(&log).filter(|_| is_in_flight);
         commit(&log);
@@ -193,6 +193,19 @@ fn a_place_is_reused_only_when_its_record_is_retired_and_not_in_flight() {
 }
 
 #[test]
+fn live_records_leave_a_place_for_each_block_that_they_touch() {
+    for (blocks, expected) in [(8, Commit), (9, Send)] {
+        let log = opened(blocks);
+        for _ in 0..2 {
+            write(&log, B - 512, 1024);
+            write(&log, 3 * B + 512, 3 * B - 1024);
+            assert_eq!(step(&log), expected, "{blocks}");
+            commit(&log);
+        }
+    }
+}
+
+#[test]
 fn records_are_bounded_in_size_and_number() {
     let log = opened(1024);
     (0..=RECORD_WRITES as u64).for_each(|sector| write(&log, sector * 512, 512));
@@ -205,7 +218,7 @@ fn records_are_bounded_in_size_and_number() {
 
 #[test]
 fn a_commit_is_due_when_the_log_is_more_than_half_full() {
-    let log = opened(8);
+    let log = opened(14);
     write(&log, 0, 3 * B);
     assert!(!log.take_flush_request());
     write(&log, 0, B);
@@ -244,7 +257,9 @@ fn nothing_of_a_closed_log_counts_for_the_next() {
     let mut ended = Box::pin(log.ended.notified());
     log.end_flush_log();
     assert!(!log.has_flush_log() && (&mut ended).now_or_never().is_some());
-    log.open_flush_log(VOLUME, LAYER, FlushLog { start: 0, ..place(64) });
+    let next = FlushLog { start: 0, ..place(64) };
+    log.open_flush_log(VOLUME, LAYER, next);
+    log.begin_records(next);
     assert!(slow.publish() && log.has_flush_log());
     assert_eq!((flush.step(), log.is_start_before(cut)), (Commit, false));
     commit(&log);

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 96 blocks per group | all refusable requests; from trims only half | write-back, deletion |
 //! | at least 64 blocks per group | unprivileged users | root |
-//! | up to 4 empty groups | all refusable requests; from replays half | journals of new hosts |
+//! | up to 4 empty groups | all refusable requests | journals of new hosts |
 //!
 //! None of this is stored on the LUN. Hosts of earlier versions honour only the first row, and may
 //! use the rest.
@@ -38,16 +38,6 @@ pub struct Headroom {
     pub groups: u64,
 }
 
-/// On whose behalf an operation allocates.
-#[derive(Clone, Copy, Default)]
-pub(in crate::store) enum Caller {
-    #[default]
-    Root,
-    User,
-    /// The replay of a flush log, without which its disk cannot even be read.
-    Replay,
-}
-
 impl Headroom {
     /// For allocations that must not fail.
     pub const NONE: Headroom = Headroom { blocks: 0, groups: 0 };
@@ -78,21 +68,12 @@ impl Store {
     /// Runs an operation of an unprivileged user, without access to root's reserve. Tasks that it
     /// spawns are not restricted.
     pub async fn for_user<T>(&self, operation: impl Future<Output = T>) -> T {
-        self.for_caller(Caller::User, operation).await
-    }
-
-    /// Runs the replay of a flush log, with access to root's reserve and half of that for journals.
-    pub(crate) async fn for_replay<T>(&self, operation: impl Future<Output = T>) -> T {
-        self.for_caller(Caller::Replay, operation).await
-    }
-
-    async fn for_caller<T>(&self, caller: Caller, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         poll_fn(|context| {
             // Set per poll, because other operations run in between.
-            let before = self.caller.replace(caller);
+            let before = self.is_for_user.replace(true);
             let polled = operation.as_mut().poll(context);
-            self.caller.set(before);
+            self.is_for_user.set(before);
             polled
         })
         .await
@@ -113,15 +94,12 @@ impl Store {
     }
 
     pub(super) fn headroom_for(&self, purpose: Purpose) -> Headroom {
-        let for_root = || Headroom::for_root(&self.alloc.borrow().geometry);
-        match (purpose, self.caller.get()) {
-            (Purpose::Metadata, _) => Headroom::NONE,
-            (Purpose::Trim, _) => Headroom { blocks: METADATA / 2, groups: 0 },
-            (Purpose::New, Caller::User) => Headroom::for_users(&self.alloc.borrow().geometry),
-            (Purpose::New, Caller::Root) => for_root(),
-            (Purpose::New, Caller::Replay) => {
-                Headroom { blocks: METADATA, groups: for_root().groups.div_ceil(2) }
-            }
+        let geometry = &self.alloc.borrow().geometry;
+        match purpose {
+            Purpose::Metadata => Headroom::NONE,
+            Purpose::Trim => Headroom { blocks: METADATA / 2, groups: 0 },
+            Purpose::New if self.is_for_user.get() => Headroom::for_users(geometry),
+            Purpose::New => Headroom::for_root(geometry),
         }
     }
 }

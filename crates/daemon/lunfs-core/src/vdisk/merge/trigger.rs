@@ -6,6 +6,8 @@
 //! - A disk's user scans the chain on first use and then periodically, since another host may have
 //!   deleted a snapshot or a clone, and its own writes may hide blocks of a shared layer.
 //! - An administrator asks for it.
+//!
+//! A top is listed too while it has a flush log, so that the recovering host replays that.
 
 use std::ops::Bound;
 use std::pin::pin;
@@ -35,6 +37,8 @@ const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const SCAN_INTERVAL_PER_LAYER: Duration = Duration::from_secs(1);
 /// The interval after damage, or if another host uses the disk and scans it itself.
 const SCAN_INTERVAL_LONG: Duration = Duration::from_secs(600);
+/// The interval between the attempts to replay a flush log.
+const REPLAY_INTERVAL: Duration = Duration::from_secs(10);
 /// Listed layers examined per round.
 const LISTED_MAX: usize = 64;
 
@@ -120,8 +124,13 @@ impl Disks {
         let mut family = Family::default();
         let peeked = match self.peek(layer, Ask::UnlessRunning).await {
             Err(e) if e.kind == Kind::Stale => return Ok(None),
-            peeked => peeked?.inode.layer,
+            peeked => peeked?,
         };
+        let is_abandoned = peeked.is_current && self.inodes.own_flush_log(layer).is_none();
+        let peeked = peeked.inode.layer;
+        if let (Some(_), Some(disk), true) = (peeked.flush_log, peeked.disk, is_abandoned) {
+            return self.replay_listed(layer, disk.into()).await;
+        }
         if peeked.names > 0 || peeked.children == 0 {
             return Ok(None);
         }
@@ -135,6 +144,20 @@ impl Disks {
         let Some(readers) = family.readers(layer) else { return Ok(Some(SCAN_INTERVAL_MIN)) };
         let own = made_for.filter(|disk| readers.contains(disk));
         self.merge_and_reschedule(own.unwrap_or(readers[0]), Cause::Listed).await
+    }
+
+    /// Replays the flush log of a listed top. Returns the delay until the next attempt.
+    async fn replay_listed(&self, top: FileId, disk: FileId) -> Result<Option<Duration>> {
+        // First: if a write of the replay ends this host, the next one must not repeat it unasked.
+        // After a crash in between, the disk's next use replays the log.
+        self.unlist_layer(top).await?;
+        self.store.journal().commit(&self.device).await?;
+        match self.chains.lock_disk(disk).await {
+            Err(e) if e.kind == Kind::Stopped => Err(e),
+            // The replay has listed the top again.
+            Err(e) if e.failed_replay().is_some() => Ok(Some(REPLAY_INTERVAL)),
+            Ok(_) | Err(_) => Ok(None),
+        }
     }
 
     /// Merges a disk's layers. Returns the delay until the next scan, if work is left. Failures are
@@ -200,7 +223,8 @@ impl Disks {
                         "an orphan directory with an unknown entry",
                     ));
                 };
-                if self.chains.merge_schedule.borrow().is_due(layer, now) {
+                let is_due = self.chains.merge_schedule.borrow().is_due(layer, now);
+                if is_due && self.inodes.own_flush_log(layer).is_none() {
                     due.push(layer);
                 }
             }

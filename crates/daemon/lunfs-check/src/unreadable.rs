@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 
 use lunfs_core::env::{Capabilities, Compared, Instant, IoError, IoFuture, Lun};
@@ -24,6 +25,11 @@ pub(super) struct Tolerant {
 impl Tolerant {
     pub fn new(below: &Rc<dyn Lun>) -> Tolerant {
         Tolerant { below: Rc::clone(below), bad: Rc::default(), good: Rc::default() }
+    }
+
+    /// Whether a read has found one of the blocks at these offsets unreadable.
+    pub fn has_given_up(&self, bytes: Range<u64>) -> bool {
+        self.bad.borrow().range(bytes).next().is_some()
     }
 
     async fn block(&self, at: u64) -> Result<Vec<u8>, IoError> {
@@ -60,8 +66,9 @@ impl Lun for Tolerant {
     fn read(&self, at: u64, len: usize) -> IoFuture<Result<Vec<u8>, IoError>> {
         let (this, blocks) = (self.clone(), at - at % BLOCK as u64..at + len as u64);
         Box::pin(async move {
-            let is_known = this.bad.borrow().range(blocks.clone()).next().is_some();
-            if !is_known && let Ok(bytes) = this.below.read(at, len).await {
+            if !this.has_given_up(blocks.clone())
+                && let Ok(bytes) = this.below.read(at, len).await
+            {
                 this.good.replace(Some(blocks.start));
                 return Ok(bytes);
             }
