@@ -25,7 +25,7 @@ const NARROWER: &[(&str, &[&str])] = &[
     ("lunfs-vmfs", &[]),
     ("lunfs-vmware", &["lunfs-sys"]),
     ("lunfs-image", &["lunfs-format", "lunfs-sys", "lunfs-vmfs", "lunfs-vmware"]),
-    ("lunfs-restic", &[]),
+    ("lunfs-restic", &["lunfs-sys"]),
     ("lunfs-array", &[]),
     ("lunfs-harness", &[]),
     ("lunfs-needs", &[]),

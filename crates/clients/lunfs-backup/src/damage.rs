@@ -22,7 +22,7 @@ use crate::monitor;
 fn directories(repository: &Repository) -> Vec<PathBuf> {
     let mounts = control::lunfs_mounts().unwrap_or_default().into_iter();
     let mounts =
-        mounts.filter(|mount| !mount.is_read_only() && crate::daemons::pid_of(mount).is_some());
+        mounts.filter(|mount| !mount.is_read_only() && crate::daemons::host_of(mount).is_some());
     let roots =
         mounts.map(|mount| mount.point.join(".lunfs")).chain([lunfs_sys::state::DIRECTORY.into()]);
     roots.map(|root| root.join("backup-damage").join(repository.config.id.to_string())).collect()

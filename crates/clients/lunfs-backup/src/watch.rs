@@ -222,7 +222,7 @@ impl<'a> Watch<'a> {
     }
 
     fn search(&mut self, mount: &Mount) -> Result<()> {
-        daemons::pid_of(mount).context("its daemon does not answer")?;
+        daemons::host_of(mount).context("its daemon does not answer")?;
         let volume = volume_of(mount)?;
         if !self.volumes.contains(&volume) {
             self.walk(mount, Path::new(""))?;

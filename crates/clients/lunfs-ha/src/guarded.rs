@@ -9,7 +9,7 @@ use anyhow::Result;
 use lunfs_client::runtime;
 use lunfs_rules::ha::lock::Outcome;
 use lunfs_terminal::out::errln;
-use rustix::process::{Signal, kill_process};
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::locks::{self, Claim, POLL};
@@ -81,9 +81,8 @@ async fn supervise(claim: &Claim<'_>, mut reaper: Child) -> Result<u8> {
         if let Some(code) = noted.or(code) {
             return Ok(code);
         }
-        if let Some(process) = reaper::pid_of(&claim.ticket).filter(|_| must_terminate) {
-            // It may have ended.
-            must_terminate = kill_process(process, Signal::TERM).is_err();
+        if must_terminate && let Some(process) = reaper::process_of(&claim.ticket, &reaper) {
+            must_terminate = process.signal(Signal::TERM).is_err();
         }
         tokio::select! {
             _ = exited.recv() => {}

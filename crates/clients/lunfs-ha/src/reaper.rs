@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::refuse;
+use lunfs_client::process::Process;
+use lunfs_sys::process::parent_of;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::text::{decode, encode};
 use rustix::io::Errno;
@@ -44,9 +46,12 @@ fn number(ticket: &Ticket, name: &str) -> Option<i32> {
     fs::read_to_string(ticket.attachment(name)).ok()?.parse().ok()
 }
 
-/// The process of the command, from its start to its end.
-pub fn pid_of(ticket: &Ticket) -> Option<Pid> {
-    Pid::from_raw(number(ticket, PROCESS).filter(|_| exit_code(ticket).is_none())?)
+/// The process of the command, from its start to its end. `None` also after an error.
+pub(crate) fn process_of(ticket: &Ticket, reaper: &Child) -> Option<Process> {
+    let pid = number(ticket, PROCESS).filter(|_| exit_code(ticket).is_none())?.unsigned_abs();
+    let process = Process::open(pid).ok()??;
+    // Its ID is free before the reaper has noted its end.
+    (parent_of(pid) == Some(reaper.id())).then_some(process)
 }
 
 /// The exit code of the command, as a shell has it. Its descendants may still run.

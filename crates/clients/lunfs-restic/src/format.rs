@@ -114,6 +114,9 @@ pub struct Lock {
     /// The boot and the PID namespace in which that has its number. restic has no such key.
     #[serde(default)]
     pub lunfs_scope: Option<String>,
+    /// The identity of that process, which tells it from a later one with its number.
+    #[serde(default)]
+    pub lunfs_process: Option<String>,
 }
 
 /// A directory.

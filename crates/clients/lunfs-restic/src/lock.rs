@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
+use lunfs_sys::process::{has_ended, own_identity};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
@@ -60,7 +61,8 @@ fn seems_stale(lock: &Lock) -> bool {
 }
 
 fn is_abandoned(lock: &Lock) -> bool {
-    lock.lunfs_scope.is_some() && lock.lunfs_scope == scope() && has_no_process(lock)
+    let is_local = lock.lunfs_scope.is_some() && lock.lunfs_scope == scope();
+    is_local && lock.lunfs_process.as_deref().map_or_else(|| has_no_process(lock), has_ended)
 }
 
 /// Removes the locks of this process, which is about to exit.
@@ -178,6 +180,7 @@ fn write(repository: &Repository) -> Result<(Id, Timestamp)> {
         username: USER.into(),
         pid,
         lunfs_scope: scope(),
+        lunfs_process: Some(own_identity()),
     };
     Ok((repository.save(Kind::Lock, &lock)?, began))
 }
@@ -206,4 +209,27 @@ fn exclusive(repository: &Repository) -> Result<Option<Lock>> {
         return Ok(None);
     }
     bail!("the locks of {} keep changing", repository.shown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The lock of a killed run kept `restic prune` out while another process had its ID.
+    #[test]
+    fn a_lock_is_abandoned_although_its_process_id_is_in_use_again() {
+        let lock = |lunfs_scope, process| Lock {
+            time: now(),
+            exclusive: false,
+            hostname: hostname(),
+            username: USER.into(),
+            pid: std::process::id().into(),
+            lunfs_scope,
+            lunfs_process: Some(process),
+        };
+        let other_start = format!("{}0", own_identity());
+        assert!(!is_abandoned(&lock(scope(), own_identity())));
+        assert!(is_abandoned(&lock(scope(), other_start.clone())));
+        assert!(!is_abandoned(&lock(Some("another machine".into()), other_start)));
+    }
 }

@@ -61,7 +61,15 @@ pub fn define(xml: &str) -> Result<()> {
 /// Whether a daemon of libvirt has its driver for QEMU, even if it does not answer. An error counts
 /// as a daemon, which may be starting a domain.
 pub fn has_daemon() -> bool {
-    !matches!(Process::of_file(&Path::new(RUNNING).join("driver.pid"), ""), Ok(None))
+    !matches!(is_locked(&Path::new(RUNNING).join("driver.pid")), Ok(false))
+}
+
+/// A daemon of libvirt locks the first byte of its PID file. The ID in it outlasts a crash.
+fn is_locked(pid_file: &Path) -> io::Result<bool> {
+    match std::fs::File::open(pid_file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        file => lunfs_sys::ofd::held_exclusively(file?, 0),
+    }
 }
 
 /// The names of the domains that have a PID file, which may be stale.
@@ -257,5 +265,25 @@ impl Domain {
         let Some(text) = read(&path)? else { return Ok(None) };
         let xml = Xml::parse(&text).with_context(|| format!("cannot read {}", path.display()))?;
         Ok(self.has_uuid(&xml.uuid()).then(|| xml.without_comment().to_owned() + "\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lunfs_harness::Scratch;
+
+    use super::*;
+
+    /// A dead libvirt counted as one that hangs, for as long as any process had its ID.
+    #[test]
+    fn only_the_lock_of_its_pid_file_shows_a_daemon() {
+        let dir = Scratch::dir("driver-pid");
+        let path = dir.path().join("driver.pid");
+        assert!(!is_locked(&path).unwrap());
+        std::fs::write(&path, std::process::id().to_string()).unwrap();
+        assert!(!is_locked(&path).unwrap());
+        let daemon = std::fs::File::options().write(true).open(&path).unwrap();
+        assert!(lunfs_sys::ofd::try_lock(&daemon, 0).unwrap());
+        assert!(is_locked(&path).unwrap());
     }
 }

@@ -21,7 +21,7 @@ use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
 use super::log_file::{LAYOUT, Log};
-use crate::sys::identity::{boot_id, process_start, thread_group};
+use crate::sys::identity::{boot_id, open_process, process_start, thread_group};
 
 /// The directory of the redo logs. It is in memory and shared by all daemons of one boot.
 pub const REDO_LOGS: &str = "/run/lunfs/unflushed";
@@ -106,13 +106,13 @@ impl Machine for HostMachine {
     }
 }
 
-/// Whether the process of a client still exists, or its loop device is still attached.
+/// Whether the process of a client still runs, or its loop device is still attached.
 pub fn is_alive(client: &Client) -> bool {
     if let Some(device) = loop_device_of(client) {
         return !device.has_ended();
     }
-    match process_start(u32::try_from(client.pid).unwrap_or(0)) {
-        Ok(start) => start == Some(client.start),
+    match open_process(u32::try_from(client.pid).unwrap_or(0), client.start) {
+        Ok(process) => process.is_some(),
         Err(e) => !is_invisible(&e),
     }
 }
@@ -121,7 +121,7 @@ pub fn is_alive(client: &Client) -> bool {
 pub fn is_leaving(client: Option<Client>) -> bool {
     client.is_none_or(|client| match loop_device_of(&client) {
         Some(device) => device.has_ended(),
-        None => is_exiting(client.pid.try_into().unwrap_or(0)),
+        None => !is_alive(&client) || is_exiting(client.pid.try_into().unwrap_or(0)),
     })
 }
 
@@ -321,6 +321,20 @@ mod tests {
         let client = Fixture::new().1;
         assert!(without_descriptors(|| machine.is_alive(&client)));
         assert!(!machine.is_alive(&Client { pid: u32::MAX.into(), ..client }));
+    }
+
+    /// The disk of a killed VM waited for it until its parent had reaped it.
+    #[test]
+    fn a_zombie_and_a_client_whose_id_was_reused_have_ended() {
+        let own = Fixture::new().1;
+        assert!(is_alive(&own) && !is_leaving(Some(own)));
+        let earlier = Client { start: own.start - 1, ..own };
+        assert!(!is_alive(&earlier) && is_leaving(Some(earlier)));
+
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        let zombie = client(Some(child.id()), Path::new("f")).unwrap().unwrap();
+        lunfs_harness::wait_until("its end", || !is_alive(&zombie));
+        child.wait().unwrap();
     }
 
     /// A VM whose connection took the daemon's last descriptor was admitted as a stranger, without

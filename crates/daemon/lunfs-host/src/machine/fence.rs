@@ -9,8 +9,7 @@
 //! lock free -> process gone: fenced (on a device only if it ran on this machine, or if an
 //!              administrator confirms that the other machine is off)
 //! lock held -> same boot and pid namespace?   no: refused
-//!           -> pidfd                          gone: wait for the lock
-//!           -> same start time?               no: refused
+//!           -> pidfd, same start time?        no, so it has exited: wait for the lock
 //!           -> SIGKILL -> wait for the lock   free: fenced; not within 10 s: refused
 //! ```
 //!
@@ -28,14 +27,13 @@ use lunfs_core::Identity;
 use lunfs_core::env::{Fence, FenceError, IoFuture, ProcessState};
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 use lunfs_sys::{boottime, ofd, random_bytes};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::lun::{Source, SourceKind};
 use crate::machine::duplicates::{duplicate_in_use, show_identity};
 use crate::machine::heartbeats::{Heartbeats, superblock};
-use crate::sys::identity::process_start;
+use crate::sys::identity::open_process;
 
 /// Attempts when another LUN with the same identity is being mounted concurrently, and the unit of
 /// the random backoff (0 to 255 units).
@@ -254,17 +252,11 @@ impl FenceState {
             return self.wait_for_exit(victim).await;
         }
         self.ensure_verifiable(victim)?;
-        match open_verified(victim)? {
-            PidOwner::Process(process) => {
-                tracing::warn!(event = "kill", %slot, pid = victim.pid, "killing a silent host");
-                kill(&process).map_err(|e| {
-                    FenceError(format!("cannot kill process {} of slot {slot}: {e}", victim.pid))
-                })?;
-            }
-            PidOwner::Gone => {}
-            PidOwner::Reused => {
-                return Err(refuse(victim, "its pid now belongs to another process"));
-            }
+        if let Some(process) = open_verified(victim)? {
+            tracing::warn!(event = "kill", %slot, pid = victim.pid, "killing a silent host");
+            kill(&process).map_err(|e| {
+                FenceError(format!("cannot kill process {} of slot {slot}: {e}", victim.pid))
+            })?;
         }
         self.wait_for_liveness_lock(victim).await
     }
@@ -329,7 +321,7 @@ impl FenceState {
             "its boot id is not ours, but its liveness lock is held on this machine"
         } else if victim.pid_namespace != us.pid_namespace {
             "it runs in another pid namespace; stop it there (or its container)"
-        } else if victim.run == us.run || victim.pid == us.pid {
+        } else if victim.run == us.run || (victim.pid, victim.pid_start) == (us.pid, us.pid_start) {
             "it is this process"
         } else if victim.pid == 0 || victim.pid_start == 0 {
             "its heartbeat names no process"
@@ -395,50 +387,18 @@ fn refuse(victim: &Heartbeat, why: &str) -> FenceError {
     FenceError(format!("host {name:?} (slot {slot}, process {pid}) cannot be fenced: {why}"))
 }
 
-/// The current owner of a victim's pid.
-enum PidOwner {
-    /// The victim itself.
-    Process(OwnedFd),
-    /// No process.
-    Gone,
-    /// A later process that reuses the pid.
-    Reused,
-}
-
-/// Opens the victim's process. An error means that its state is unknown.
-///
-/// Reading the start time after opening the pidfd avoids a race with pid reuse. If the pid was
-/// reused earlier, the start time differs; if later, the pidfd still refers to the old process and
-/// the signal has no effect.
-fn open_verified(victim: &Heartbeat) -> Result<PidOwner, FenceError> {
-    let pid = i32::try_from(victim.pid).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| refuse(victim, "its pid is invalid"))?;
-    let process = match pidfd_open(pid, PidfdFlags::empty()) {
-        Ok(process) => process,
-        Err(Errno::SRCH) => return Ok(PidOwner::Gone),
-        Err(e) => return Err(refuse(victim, &format!("its process cannot be opened: {e}"))),
-    };
-    match process_start(victim.pid) {
-        Ok(Some(start)) if start == victim.pid_start => Ok(PidOwner::Process(process)),
-        Ok(_) => Ok(PidOwner::Reused),
-        Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => {
-            Ok(PidOwner::Gone)
-        }
-        Err(e) => Err(refuse(victim, &format!("its process cannot be verified: {e}"))),
+/// Opens the victim's process, unless it has exited. An error means that its state is unknown.
+fn open_verified(victim: &Heartbeat) -> Result<Option<OwnedFd>, FenceError> {
+    if victim.pid == 0 {
+        return Err(refuse(victim, "its heartbeat names no process"));
     }
+    open_process(victim.pid, victim.pid_start)
+        .map_err(|e| refuse(victim, &format!("its process cannot be verified: {e}")))
 }
 
-/// Whether the victim's process may still be running.
+/// Whether the victim's process may still be running. Unknown counts as alive.
 pub(crate) fn may_be_running(victim: &Heartbeat) -> bool {
-    let process = match open_verified(victim) {
-        Ok(PidOwner::Process(process)) => process,
-        Ok(PidOwner::Gone | PidOwner::Reused) => return false,
-        // Unknown counts as alive.
-        Err(_) => return true,
-    };
-    let mut polled = [PollFd::new(&process, PollFlags::IN)];
-    // A pidfd becomes readable when its process exits, even before it is reaped.
-    !matches!(poll(&mut polled, Some(&Timespec::default())), Ok(1))
+    !matches!(open_verified(victim), Ok(None))
 }
 
 fn kill(process: &OwnedFd) -> Result<(), Errno> {

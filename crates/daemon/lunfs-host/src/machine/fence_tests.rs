@@ -7,6 +7,7 @@ use std::process::Child;
 use futures_util::FutureExt as _;
 use lunfs_format::Incarnation;
 use lunfs_needs::test_needs;
+use rustix::process::Pid;
 
 use super::*;
 use crate::lun::Access;
@@ -115,10 +116,10 @@ fn a_host_is_blocked_only_by_a_lock_of_another_process() {
 fn only_a_verified_process_is_killed() {
     let scratch = Scratch::image("verify", 1 << 20);
     let mut host = silent_host(&scratch);
-    let fence = fence_on(scratch.path());
+    let fence = fence_with_short_timeout(scratch.path());
     let right = heartbeat_of(host.id());
     let wrong = [
-        ("start", Heartbeat { pid_start: right.pid_start + 1, ..right.clone() }, "another process"),
+        ("start", Heartbeat { pid_start: right.pid_start + 1, ..right.clone() }, "not landed"),
         ("no start", Heartbeat { pid_start: 0, ..right.clone() }, "names no process"),
         ("no pid", Heartbeat { pid: 0, ..right.clone() }, "names no process"),
         ("boot", Heartbeat { boot: [1; 16], ..right.clone() }, "boot id"),
@@ -132,6 +133,30 @@ fn only_a_verified_process_is_killed() {
     }
     host.kill().unwrap();
     host.wait().unwrap();
+}
+
+/// A restarted container gives out the same IDs again. The volume did not mount for as long as a
+/// thread had the ID of its dead daemon.
+#[test]
+fn a_dead_host_is_fenced_whichever_thread_or_process_has_its_id() {
+    let scratch = Scratch::image("reused", 1 << 20);
+    let from_thread = || {
+        let thread = rustix::thread::gettid().as_raw_pid().unsigned_abs();
+        let fence = fence_with_short_timeout(scratch.path());
+        for pid in [thread, std::process::id(), lunfs_sys::process::parent_of(thread).unwrap()] {
+            let later = heartbeat_of(pid);
+            let dead = Heartbeat { pid_start: later.pid_start + 1, ..later };
+            assert!(!may_be_running(&dead));
+            block_on(fence.fence(&dead)).unwrap();
+
+            let draining = scratch.open();
+            assert!(ofd::try_lock(&draining, liveness_byte(SLOT)).unwrap());
+            let refused = block_on(fence.fence(&dead)).unwrap_err().to_string();
+            assert!(refused.contains("not landed"), "{refused}");
+            ofd::unlock(&draining, liveness_byte(SLOT)).unwrap();
+        }
+    };
+    std::thread::scope(|scope| drop(scope.spawn(from_thread)));
 }
 
 #[test]

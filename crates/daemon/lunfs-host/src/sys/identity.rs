@@ -5,11 +5,15 @@
 //! machine, since nothing then proves that an earlier boot is over.
 
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
 
 use lunfs_core::Identity;
 use lunfs_sys::{HostError, Result, random_bytes};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use siphasher::sip128::SipHasher24;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -49,6 +53,28 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
 /// Start time of a process in clock ticks since boot; `None` if it cannot be parsed.
 pub(crate) fn process_start(pid: u32) -> std::io::Result<Option<u64>> {
     Ok(parse_start_time(&read_proc(pid, "stat")?))
+}
+
+/// A pidfd of the process with this ID and start time. `None`: it has exited, even if it is not
+/// reaped yet, or if another process or a thread has its ID now. An error proves nothing.
+///
+/// The start time is read after the pidfd is opened. If the ID was reused before that, the time
+/// differs; if later, the pidfd still refers to the old process.
+pub(crate) fn open_process(pid: u32, start: u64) -> std::io::Result<Option<OwnedFd>> {
+    let Some(id) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
+    let process = match pidfd_open(id, PidfdFlags::empty()) {
+        // The ID of a thread gives ENOENT, or EINVAL on older kernels.
+        Err(Errno::SRCH | Errno::NOENT | Errno::INVAL) => return Ok(None),
+        process => process?,
+    };
+    let found = match process_start(pid) {
+        Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH)) => return Ok(None),
+        found => found?,
+    };
+    // A pidfd becomes readable when the last thread of its process has exited.
+    let mut polled = [PollFd::new(&process, PollFlags::IN)];
+    let has_exited = poll(&mut polled, Some(&Timespec::default())) == Ok(1);
+    Ok((found == Some(start) && !has_exited).then_some(process))
 }
 
 /// The process of a thread; `None` if it cannot be parsed.

@@ -22,6 +22,7 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -36,7 +37,7 @@ use lunfs_sys::text::decode;
 use lunfs_sys::{Mount, Result};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::task::{self, JoinHandle};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -199,7 +200,7 @@ impl Session {
         if is_ha_busy || !suppliers.is_empty() {
             for supplier in suppliers {
                 // It may have ended.
-                let _ = kill_process(supplier, Signal::KILL);
+                let _ = pidfd_send_signal(supplier, Signal::KILL);
             }
             return Ok(None);
         }
@@ -227,15 +228,22 @@ impl Session {
 }
 
 /// The users other than readers of sources, and those.
-async fn users_of(mount: &Mount) -> Result<(Busy, Vec<Pid>), String> {
+async fn users_of(mount: &Mount) -> Result<(Busy, Vec<OwnedFd>), String> {
     let mount = mount.clone();
     let scan = move || {
         let mut busy = Busy::scan(&mount);
         let readers = busy.extract_users(|user| supplier_of(user.pid).is_some());
-        (busy, readers.into_iter().filter_map(supplier_of).collect())
+        (busy, readers.into_iter().filter_map(open_supplier).collect())
     };
     let scanned = timeout(SCAN_TIMEOUT, task::spawn_blocking(scan)).await;
     scanned.ok().and_then(Result::ok).ok_or_else(|| "the users of the mount are unknown".to_owned())
+}
+
+/// A pidfd of the supplier of a process. The ID is examined again, since it may have been reused.
+fn open_supplier(pid: u32) -> Option<OwnedFd> {
+    let supplier = supplier_of(pid)?;
+    let process = pidfd_open(supplier, PidfdFlags::empty()).ok()?;
+    (supplier_of(pid) == Some(supplier)).then_some(process)
 }
 
 /// The process or its parent, if that is a daemon's `lunfs supply`. Its children end with it.

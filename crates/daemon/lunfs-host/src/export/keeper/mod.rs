@@ -48,6 +48,9 @@ pub struct Record {
     pub device: (u32, u32),
     /// The processes that have it open.
     pub pids: Vec<i32>,
+    /// Their start times, in the same order. A daemon of 0.7.0 sends none.
+    #[serde(default)]
+    pub starts: Vec<u64>,
     /// The loop device that has it open.
     #[serde(default)]
     pub loop_device: Option<AttachedLoop>,

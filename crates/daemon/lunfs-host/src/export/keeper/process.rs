@@ -19,6 +19,7 @@ use rustix::net::{SocketAddrUnix, accept, getsockname};
 
 use super::{Errand, KeeperCommand, LOOP_PID, Message, Record, UNMOUNTED_MAX, receive, send};
 use crate::export::one_file::is_connected;
+use crate::sys::identity::open_process;
 
 /// How often the clients of connections without a daemon are examined.
 const INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
@@ -43,13 +44,9 @@ struct Kept {
 impl Kept {
     fn is_abandoned(&self) -> bool {
         let Owner::NoneSince(since) = self.owner else { return false };
-        let has_left = |pid: &i32| match *pid {
-            LOOP_PID => self.record.loop_device.is_some_and(AttachedLoop::has_ended),
-            pid => is_exiting(pid),
-        };
-        let is_unused = match &self.record.pids[..] {
-            [] => since.elapsed() > UNUSED_MAX,
-            pids => pids.iter().all(has_left),
+        let is_unused = match self.record.pids.len() {
+            0 => since.elapsed() > UNUSED_MAX,
+            count => (0..count).all(|index| has_left(&self.record, index)),
         };
         is_unused || !is_connected(&self.fuse)
     }
@@ -68,6 +65,16 @@ impl Kept {
             }
         }
     }
+}
+
+/// Whether the client at `index` has ended or is about to.
+fn has_left(record: &Record, index: usize) -> bool {
+    let pid = record.pids[index];
+    if pid == LOOP_PID {
+        return record.loop_device.is_some_and(AttachedLoop::has_ended);
+    }
+    let has_exited = |start: &u64| matches!(open_process(pid.unsigned_abs(), *start), Ok(None));
+    record.starts.get(index).is_some_and(has_exited) || is_exiting(pid)
 }
 
 #[derive(Default)]
@@ -138,5 +145,28 @@ impl Connections {
             // What is left does no harm, and goes with the next export at this path.
             drop(record.mount(fuse).name().remove());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::identity::process_start;
+
+    /// Each access to the export waited for as long as a stranger had the ID of its last client.
+    #[test]
+    fn a_client_has_left_if_another_process_has_its_id() {
+        let pid = std::process::id();
+        let start = process_start(pid).unwrap().unwrap();
+        let record = Record {
+            id: 1,
+            path: String::new(),
+            device: (0, 0),
+            pids: vec![pid.cast_signed(); 3],
+            starts: vec![start, start - 1],
+            loop_device: None,
+            state: serde_json::Value::Null,
+        };
+        assert_eq!([0, 1, 2].map(|index| has_left(&record, index)), [false, true, false]);
     }
 }

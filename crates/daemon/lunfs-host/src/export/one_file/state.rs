@@ -114,6 +114,7 @@ impl FileState {
             path: encode(&self.mount.path),
             device: self.mount.device,
             pids: self.pids(),
+            starts: self.clients().iter().map(|client| client.map_or(0, |it| it.start)).collect(),
             loop_device: self.last_loop_device(),
             state: serde_json::to_value(state).expect("plain values become JSON"),
         }
