@@ -74,3 +74,18 @@ fn df_reports_the_space_of_users_and_root() {
     assert!((for_root..for_root + 4 * MIB).contains(&taken), "{for_root} were promised: {taken}");
     fs::remove_file(dir.join("all")).expect("a full volume can be emptied");
 }
+
+/// All hosts were alive, and the mount said that it waited for silent ones.
+#[test_needs(fuse)]
+fn a_mount_without_space_for_its_journal_says_that_it_waits_for_space() {
+    let fixture = Fixture::empty("no-journal");
+    let script = "lunfs format --size 200M volume.img; mkdir a b c d e f g
+        trap 'for host in ?; do lunfs unmount $host || :; done' EXIT
+        lunfs mount volume.img a --host a; touch a/full
+        for step in 16M 1M 64K; do
+            while fallocate -o $(stat -c %s a/full) -l $step a/full; do :; done
+        done
+        for host in b c d e f g; do lunfs mount volume.img $host --host $host; done";
+    let said = stderr_of(&crate::lines::run(&fixture, script));
+    assert!(said.contains("for space for a journal") && !said.contains("silent hosts"), "{said}");
+}

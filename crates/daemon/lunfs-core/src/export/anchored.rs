@@ -167,7 +167,8 @@ impl BlockFile {
             anchor.earlier_daemons.borrow_mut().retain(|daemon| unproven.contains(daemon));
             Ok(unproven.is_empty())
         };
-        if members.recover_until(have_ended).await? {
+        let what = "the takeover or a heartbeat of an earlier daemon of this machine";
+        if members.recover_until(what, have_ended).await? {
             return Ok(());
         }
         let why = "a dead daemon of this machine may still write the anchored disk; nothing was \

@@ -67,7 +67,7 @@ impl Volume {
             Ok(self.store.read_init_limit().await? > seen
                 || self.store.extend_init_limit(false).await?)
         };
-        self.members.recover_until(has_grown).await
+        self.members.recover_until("another host to initialise more groups", has_grown).await
     }
 
     /// Acquires the last empty group in `groups`.
@@ -164,9 +164,13 @@ impl Volume {
     pub(super) async fn recover_any_host(&self, dead: &[Holder]) -> Result<bool> {
         tracing::warn!(event = "no_journal", "no space for a journal: checking for dead hosts");
         let before = self.counters().takeovers;
+        let what = "space for a journal: the volume is full, but a takeover may free some";
         // All that are known to be dead: the next attempt would begin the waits for them anew.
         Ok(self.members.recover_foreign_hosts(dead).await?
-            || self.members.recover_until(async || Ok(self.counters().takeovers > before)).await?)
+            || self
+                .members
+                .recover_until(what, async || Ok(self.counters().takeovers > before))
+                .await?)
     }
 
     /// Whether a group is empty. The on-disk header of a held group is only a hint.

@@ -299,7 +299,8 @@ impl Membership {
     /// need not wait. Bounded, since recovery may fail. Returns whether any has ended.
     pub(crate) async fn recover_foreign_hosts(&self, hosts: &[Holder]) -> Result<bool> {
         let is_done = |host: &Holder| self.has_ended(*host) || self.is_unrecovered(*host);
-        self.recover_until(async || Ok(hosts.iter().all(is_done))).await?;
+        let what = "silent hosts to be taken over; see `lunfs hosts`";
+        self.recover_until(what, async || Ok(hosts.iter().all(is_done))).await?;
         if self.options.machines != Machines::Several {
             // A silent host may have returned while its late writes were awaited.
             self.resolve_concurrent_join(&self.region.scan(&self.device).await?)?;

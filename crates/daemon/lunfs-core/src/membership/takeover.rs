@@ -113,10 +113,14 @@ impl Membership {
     }
 
     /// Recovers dead hosts until `done`, for at most two silence timeouts, and longer after an
-    /// outage.
-    pub(crate) async fn recover_until(&self, done: impl AsyncFn() -> Result<bool>) -> Result<bool> {
+    /// outage. `what` names the wait for people.
+    pub(crate) async fn recover_until(
+        &self,
+        what: &str,
+        done: impl AsyncFn() -> Result<bool>,
+    ) -> Result<bool> {
         let (began, limit) = (self.device.now(), 2 * claim_wait(self.sb.timing));
-        let _wait = waiting_for("silent hosts to be taken over; see `lunfs hosts`");
+        let _wait = waiting_for(what);
         loop {
             if done().await? {
                 return Ok(true);
