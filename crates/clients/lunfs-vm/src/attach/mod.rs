@@ -130,6 +130,8 @@ fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> 
     let Resolved { mount, inside: path } = resolve::trusted_file(path)?;
     match location::call(&mount, request::AnnounceVm { path, occasion, tpm }) {
         Err(why) if is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
+        // A read-only mount admits no VM, so none needs to be withdrawn.
+        Err(why) if occasion.is_none() && is_reply(&why, &ErrorKind::ReadOnly) => Ok(true),
         announced => announced.map(|_| true),
     }
 }
