@@ -296,9 +296,9 @@ my sub entries_in {
     return uniq(sort @entries);
 }
 
-# Returns what $describe says of an entry's file, without disturbing its move. One damaged or just
-# deleted file gives nothing, and must not hide the others.
-my sub inspect {
+# Returns what $describe says of an entry's file, without disturbing its move; nothing if the file
+# is gone or $describe fails.
+my sub describe_entry {
     my ($tree, $entry, $describe) = @_;
     my @paths = map { "$_/$entry" } $tree->{paths}->@*;
     my @forms = map { my $suffix = $_; map { "$_$suffix" } @paths } '', @ORIGINAL;
@@ -317,6 +317,18 @@ my sub inspect {
         locate("$tree->{name}/$entry", 1) // return;
     }
     die "'$tree->{name}/$entry' keeps moving; try again\n";
+}
+
+# The same for a listing, in which one file that cannot be read must not hide the others. A dead
+# mount and a move still fail it, since it would lack healthy files.
+my sub inspect {
+    my ($tree, $entry, $describe) = @_;
+    my @description = eval { describe_entry($tree, $entry, $describe) };
+    my $error = $@ or return @description;
+    die $error if $error =~ /keeps moving|unreachable/;
+    names_in($_) for $tree->{paths}->@*;
+    warn $error;
+    return;
 }
 
 my sub images_in {
@@ -795,7 +807,8 @@ sub list_images {
     for my $volname (images_in($tree, $only)) {
         my ($size, $format, $used, $parent, $ctime) = inspect($tree, $volname, sub {
             my $path = -l $_[0] ? follow($_[0]) // return : $_[0];
-            return PVE::Storage::Plugin::file_size_info($path, undef, "$1")
+            # Without a timeout, qemu-img would wait for ever for the source of an instant disk.
+            return PVE::Storage::Plugin::file_size_info($path, $COMMAND_SECONDS, "$1")
                 if $volname =~ /\.(qcow2|vmdk)\z/;
             my $disks = $path eq $_[0] ? \%disks : disks_in(dirname($path));
             return describe_raw($path, $disks->{$path});

@@ -194,6 +194,22 @@ subtest 'a file is listed once at each step of its move' => sub {
     }
 };
 
+subtest 'a damaged file hides no other' => sub {
+    my @names = ('images/216/vm-216-disk-0.raw', 'images/216/vm-216-disk-1.raw');
+    push @names, map { "template/iso/$_.iso" } qw(x y);
+    my @paths = map { "$top/c/pve/$_" } @names;
+    make_path(map { dirname($_) } @paths);
+    put($_, 'x' x 512) for @paths;
+    my @inodes = map { (stat($_))[1] + 1 } @paths[0, 2];
+    command('unmount', "$top/c");
+    put("$top/c.img", 'x' x 4096, $_ * 4096) for @inodes;
+    up('c');
+    local $SIG{__WARN__} = sub { };
+    is_deeply(volids('sa', 216), ['sa:216/vm-216-disk-1.raw'], 'among images');
+    is_deeply([map { $_->{volid} } listed('iso')->@*], ['sa:iso/y.iso'], 'among other files');
+    is(system('rm', @paths), 0, 'removed');
+};
+
 subtest 'a name with two files is refused' => sub {
     my @paths = map { "$top/$_/pve/template/iso/x.iso" } qw(a b);
     put($_, 'x') for @paths;
