@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{LocalBoxFuture, select};
 use lunfs_core::env::{Clock, Compared, Instant, IoError, Lun};
 use lunfs_core::exit_record::{ExitRecord, ExitStep};
@@ -213,7 +214,13 @@ pub async fn mount(
             process.me.set(Some(volume.me()));
             *process.volume.borrow_mut() = Some(Rc::clone(&volume));
             let (world, process) = (Rc::clone(world), Rc::clone(process));
-            let serving = serve(Rc::clone(&world), owner, process, Rc::clone(&volume));
+            let mut serving =
+                Box::pin(serve(Rc::clone(&world), owner, process, Rc::clone(&volume)));
+            // Until this poll, the volume owns tasks that refer to it. A death before would leak
+            // it, and the whole world with it.
+            if serving.as_mut().now_or_never().is_some() {
+                return None;
+            }
             world.executor.spawn(owner, serving);
             let network = Rc::new(Network(Rc::clone(&world)));
             world.executor.spawn(owner, volume.disks.serve_sources(network));

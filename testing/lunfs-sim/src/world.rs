@@ -517,9 +517,10 @@ impl World {
         });
     }
 
-    /// Drops tasks, timers and volumes to break reference cycles.
+    /// Drops triggers, tasks, timers and volumes to break reference cycles.
     pub fn close(&self) {
         self.guests.has_faults.set(false);
+        self.lun.disarm();
         self.executor.clear();
         for process in self.processes.borrow().values() {
             process.volume.borrow_mut().take();
