@@ -19,11 +19,15 @@
 //! - R43: a flush bypasses the core while a client has yet to learn of a failed one.
 //! - R46: the data of a write changes while it lies in the redo log.
 //! - R49: an anchor is removed under an export.
+//! - R51 to R53: a disk lacks a flushed write after a replay, on the volume or on a copy of it. It
+//!   is reported as R23, too.
 
 mod aims;
 mod anchors;
+mod ballast;
 mod connection;
 mod contents;
+mod copy;
 mod daemon;
 mod file_export;
 mod migration;
@@ -31,7 +35,7 @@ mod neighbour;
 mod sharing;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,7 +51,7 @@ use crate::rng::{SeededRng, mix};
 use crate::workload::new_file;
 use crate::world::World;
 use aims::Aim;
-use contents::{Contents, DISK_SIZE, Read, windows};
+use contents::{Contents, DISK_SIZE, Read, WHOLE};
 pub use daemon::export;
 
 /// How the guests of a run behave.
@@ -63,6 +67,10 @@ pub struct GuestOptions {
     think: u64,
     /// Percentage of flushes among them.
     flushes: u32,
+    /// Percentage of a database's transactions among them; the other shares divide the rest.
+    transactions: u32,
+    /// Bytes of a page of its log.
+    page: u64,
     /// Per million: a second guest starts on the disk of one that waits.
     rivals: u32,
     /// Per million changes of a redo log: its daemon dies before it.
@@ -75,6 +83,8 @@ pub struct GuestOptions {
     /// The first file is a disk that is anchored most of the time.
     anchors: bool,
     flush_logs: FlushLogLimits,
+    /// Hosts fill the volume while a flush log is open or abandoned.
+    fills_volume: bool,
 }
 
 impl GuestOptions {
@@ -87,6 +97,8 @@ impl GuestOptions {
             depth: *rng.pick(&[1, 2, 4]),
             think: *rng.pick(&[1, 5, 40]) * MILLISECOND / 2,
             flushes: *rng.pick(&[1, 8, 25]),
+            transactions: 0,
+            page: *rng.pick(&[512, 4096, 4096, 8192]),
             rivals: *rng.pick(&[0, 0, 20_000, 200_000]),
             deaths: *rng.pick(&[3_000, 10_000]),
             failed_allocations: *rng.pick(&[0, 0, 400_000]),
@@ -99,10 +111,11 @@ impl GuestOptions {
                 32..42 => Some(Aim::TrimBesideWrite),
                 42..50 => Some(Aim::OverlappingWrites),
                 50..60 => Some(Aim::LateAnchoredWrite),
-                60..78 => Some(Aim::FlushLog),
+                60..85 => Some(Aim::FlushLog),
                 _ => None,
             },
             anchors: false,
+            fills_volume: false,
             flush_logs: {
                 let rng = SeededRng::stream(seed, "flush logs");
                 FlushLogLimits {
@@ -125,14 +138,16 @@ impl GuestOptions {
                 return GuestOptions { depth: 4, think, flushes: 50, rivals: 0, deaths, ..drawn };
             }
             Some(Aim::FlushLog) => {
-                let blocks = *rng.pick(&[6, 12, 40]);
+                let blocks = *rng.pick(&[6, 12, 24, 40, 64]);
                 let flush_logs = FlushLogLimits { blocks, commits: 1, ..drawn.flush_logs };
                 let think = rng.pick(&[1, 4, 20]) * MILLISECOND / 4;
-                let neighbours = rng.pick(&[None, None, Some(100 * MILLISECOND)]).to_owned();
+                let neighbours = rng.pick(&[None, Some(100 * MILLISECOND)]).to_owned();
                 let calm = GuestOptions { rivals: 0, deaths: 100, failed_allocations: 0, ..drawn };
                 let segment_len = 512 << 10;
                 return GuestOptions {
                     flushes: 30,
+                    transactions: *rng.pick(&[10, 50, 80, 95]),
+                    fills_volume: rng.percent(20),
                     think,
                     neighbours,
                     flush_logs,
@@ -149,6 +164,11 @@ impl GuestOptions {
     /// of its predecessor have ended.
     pub fn renames_hosts(&self) -> bool {
         self.aim == Some(Aim::LateAnchoredWrite)
+    }
+
+    /// Whether the guests are databases, whose disks need flush logs.
+    pub fn has_databases(&self) -> bool {
+        self.aim == Some(Aim::FlushLog)
     }
 
     /// Whether the run aims at a plain file that several machines write.
@@ -181,6 +201,10 @@ struct Disk {
     /// It has been a shared disk at some time.
     was_shared: Cell<bool>,
     contents: Contents,
+    /// Where a database appends next.
+    log_end: Cell<u64>,
+    /// The hosts that fill the volume before their next use of it.
+    fillers: RefCell<BTreeSet<usize>>,
     /// The ranges of the requests in flight, with their daemons.
     busy: RefCell<Vec<(Owner, Range<u64>)>>,
     /// The changes in progress that may refuse a guest without a daemon.
@@ -348,9 +372,11 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
         _ if options.needs_machines() => 10,
         _ => 75,
     };
+    let shared_share = if options.has_databases() { 0 } else { 20 };
     for number in 0..options.files {
         let (root, name, new) = (volume.root(), format!("vm{number}"), new_file(FileKind::File));
-        let (is_disk, has_sharers) = (world.rng.percent(disk_share), world.rng.percent(20));
+        let (is_disk, has_sharers) =
+            (world.rng.percent(disk_share), world.rng.percent(shared_share));
         let is_anchored = options.anchors && number == 0 && !world.upgrades.starts_old.get();
         let (is_disk, has_sharers) = (is_disk || is_anchored, has_sharers || is_anchored);
         let id = if is_disk {
@@ -379,6 +405,8 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
             anchored_by: is_anchored.then(RefCell::default),
             was_shared: Cell::new(has_sharers),
             contents: Contents::new(has_sharers),
+            log_end: Cell::new(0),
+            fillers: RefCell::default(),
             busy: RefCell::default(),
             disturbances: Cell::new(0),
             vms,
@@ -395,10 +423,10 @@ pub async fn set_up(world: &World, volume: &Volume) -> Result<()> {
 /// Checks that each file has all flushed writes, once no daemon is left.
 pub async fn audit(world: &World, owner: Owner, volume: &Volume) {
     let disks = world.guests.disks.borrow().clone();
-    for (disk, window) in disks.iter().flat_map(|disk| windows().map(move |it| (disk, it))) {
-        let read = volume.data.read(disk.id, window.start, (window.end - window.start) as usize);
-        let checked = read.await.map_err(|error| format!("audit of a guest's disk: {error}"));
-        if let Err(what) = checked.and_then(|it| disk.contents.check(Read::LAST, &window, &it)) {
+    for disk in disks {
+        let read = volume.data.read(disk.id, 0, DISK_SIZE as usize).await;
+        let checked = read.map_err(|error| format!("audit of a guest's disk: {error}"));
+        if let Err(what) = checked.and_then(|it| disk.contents.check(Read::LAST, &WHOLE, &it)) {
             world.findings.add(owner, what);
         }
     }

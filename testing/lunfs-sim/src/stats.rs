@@ -143,6 +143,14 @@ stats! {
     guest_flushes_direct,
     /// Records of flush logs that guest threads sent.
     guest_records,
+    /// Processes that have replayed writes from one or more flush logs.
+    replays_with_writes,
+    /// Copies of the LUN that were mounted and read.
+    copies,
+    /// Of those: copies on which a flush log had writes.
+    copies_with_replayed_writes,
+    /// Reads of a guest's disk after the volume was filled.
+    reads_on_full_volume,
     /// Writes that a guest thread put in the redo log and on the LUN.
     guest_writes_logged,
     /// Writes of guests that the core thread executed.

@@ -390,6 +390,8 @@ impl World {
             let mut sum = self.counters.get();
             sum.add(&volume.counters());
             self.counters.set(sum);
+            let has_replayed = volume.counters().flush_log_writes_replayed > 0;
+            self.count(|stats| stats.replays_with_writes += u64::from(has_replayed));
             if volume.has_lost_writes() {
                 self.guests.note_failed_flush(owner);
             }

@@ -32,7 +32,7 @@ pub enum Aim {
     OverlappingWrites,
     /// A daemon dies in a write to an anchored disk, and the next one mounts before that lands.
     LateAnchoredWrite,
-    /// A guest with a flush log flushes often, and then its daemon dies or the power fails.
+    /// A database flushes by records, and then its daemon dies or the power fails.
     FlushLog,
 }
 
@@ -84,16 +84,18 @@ impl Export {
 
     /// Follows a flush that records may have served.
     pub(super) async fn maybe_end_after_records(&self, vm: &Vm) {
-        match self.rng.below(100) {
-            _ if !self.aims_at(Aim::FlushLog) => {}
+        if !self.aims_at(Aim::FlushLog) || !self.rng.percent(2) {
+            return;
+        }
+        self.fill_volume_after_death();
+        match self.rng.below(9) {
             0..3 => self.die_with_guest(vm).await,
             3..5 => self.die().await,
-            5..9 => {
+            _ => {
                 let world = Rc::clone(&self.world);
                 self.world.executor.at(world.executor.now(), move || world.lose_power());
                 std::future::pending::<()>().await;
             }
-            _ => {}
         }
     }
 

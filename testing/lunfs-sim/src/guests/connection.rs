@@ -2,13 +2,14 @@
 //! guest first tries direct I/O, as its thread does.
 
 mod aimed;
+mod database;
 mod records;
 
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
-use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::future::{OptionFuture, join, join_all, join3};
 use lunfs_core::env::{Clock as _, Lun as _};
 use lunfs_core::export::machine::{Client, Open};
 use lunfs_core::export::redo_log::RedoLog;
@@ -71,7 +72,8 @@ impl<'a> Connection<'a> {
             join_all((0..options.depth).map(|_| queue())).await;
             self.stop_records();
         };
-        join(requests, self.send_records()).await;
+        let filling = self.export.maybe_fill_under_guest(&self.file.volume);
+        join3(requests, self.send_records(), filling).await;
         self.export.maybe_idle().await;
     }
 
@@ -80,6 +82,9 @@ impl<'a> Connection<'a> {
         if self.has_thread() && rng.percent(30) {
             // As at the end of another request's flush, which may come at any time.
             self.file.permit_flushes();
+        }
+        if rng.percent(self.export.options.transactions) {
+            return self.commit_transactions().await;
         }
         if rng.percent(self.export.options.flushes) {
             self.flush().await;
@@ -327,6 +332,7 @@ impl<'a> Connection<'a> {
                 self.export.maybe_die_after_flush(self.vm).await;
             }
             if self.file.volume.inodes.flush_log_blocks_in_use() > 0 {
+                self.export.maybe_copy_lun();
                 self.export.maybe_end_after_records(self.vm).await;
             }
         }

@@ -9,12 +9,13 @@ use lunfs_format::SECTOR;
 /// Bytes of an extent.
 pub const EXTENT: u64 = 256 << 10;
 pub const DISK_SIZE: u64 = 4 * EXTENT;
+pub const WHOLE: Range<u64> = 0..DISK_SIZE;
 /// The value of a sector of zeroes. Any other is the number of a write.
 pub const ZEROES: u64 = 0;
 /// Stands for the guest in a change that no guest has made.
 pub const NO_GUEST: u64 = 0;
 
-/// The ranges that guests write. Each spans two extents.
+/// The ranges that guests write at random. Each spans two extents.
 pub fn windows() -> impl Iterator<Item = Range<u64>> {
     [EXTENT, 3 * EXTENT].into_iter().map(|middle| middle - (24 << 10)..middle + (24 << 10))
 }
@@ -65,8 +66,7 @@ fn value_of(sector: &[u8]) -> u64 {
 impl Contents {
     pub fn new(is_shared: bool) -> Contents {
         let first = Version { value: ZEROES, guest: NO_GUEST, acknowledged: None };
-        let sectors = windows().flat_map(|window| window.step_by(SECTOR));
-        let sectors = RefCell::new(sectors.map(|at| (at, vec![first])).collect());
+        let sectors = RefCell::new(WHOLE.step_by(SECTOR).map(|at| (at, vec![first])).collect());
         Contents { sectors, is_shared, size_min: Cell::new(DISK_SIZE) }
     }
 
@@ -116,7 +116,7 @@ impl Contents {
 
     /// A flush that the guest submitted at `tick` has succeeded.
     pub fn flushed(&self, guest: u64, tick: u64) {
-        self.each(&(0..DISK_SIZE), |versions| {
+        self.each(&WHOLE, |versions| {
             versions.drain(..last_acknowledged(versions, guest, tick));
         });
     }

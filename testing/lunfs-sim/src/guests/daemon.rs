@@ -150,12 +150,14 @@ impl Export {
     async fn serve(&self, volume: &Rc<Volume>, redo_log: &Rc<RedoLog>, number: u64) {
         let writer_lock = self.disk.sharers.is_none().then_some(number);
         while !self.is_ending() {
+            self.read_on_full_volume_if_due(volume).await;
             let writable = Writable { redo_log: Rc::clone(redo_log), writer_lock };
             let file = self.attempt("export", self.open(volume, writable)).await;
             let noted = file.as_ref().and_then(|file| self.note_anchored(file));
             while let Some(file) =
                 file.as_ref().filter(|_| !self.is_ending() && !self.ends_export())
             {
+                self.read_on_full_volume_if_due(volume).await;
                 if writer_lock.is_none() {
                     self.serve_sharer(file, redo_log).await;
                 } else if let Some(vm) = self.next_vm() {

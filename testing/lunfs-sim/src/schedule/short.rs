@@ -84,7 +84,17 @@ impl Parameters {
         let pace = Pace { think: self.pace.think.max(200 * MILLISECOND), ..self.pace };
         let guests = GuestOptions::draw(self.world.seed);
         let drawn = Parameters { guests: Some(guests), pace, ..self };
+        if guests.has_databases() {
+            return drawn.for_databases();
+        }
         if guests.needs_machines() { drawn.on_calm_array() } else { drawn }
+    }
+
+    /// Databases aim their own deaths. Frequent others would come before a flush log is open, and
+    /// the workers would use up the run's operations during the takeovers.
+    fn for_databases(self) -> Parameters {
+        let pace = Pace { think: 2 * SECOND, ..self.pace };
+        Parameters { pace, event_every: self.event_every.max(200), duration: 60 * SECOND, ..self }
     }
 
     /// The same on an array, where guests outlast a recovery: other deaths would take them along,
