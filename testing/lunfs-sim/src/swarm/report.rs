@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lunfs_core::Counters;
 use lunfs_sim::schedule::Outcome;
-use lunfs_sim::schedule::parameters::LONG_RUN_EVERY;
+use lunfs_sim::schedule::parameters::{LONG_RUN_EVERY, Reduction};
 use lunfs_sim::stats::Stats;
 use lunfs_sim::trace::seconds;
 
@@ -13,6 +13,8 @@ use super::{Arguments, Run};
 
 /// With at least this many seeds, every required event must have occurred.
 const SEEDS_FOR_ALL: u64 = 200 * LONG_RUN_EVERY;
+/// The same for the events of flush logs, if all seeds have guests.
+const SEEDS_FOR_FLUSH_LOGS: u64 = 300;
 
 /// Sums over all seeds.
 #[derive(Default)]
@@ -68,10 +70,33 @@ impl Totals {
         lines
     }
 
-    /// The required events that never occurred.
-    fn missing(&self) -> Vec<&'static str> {
+    /// The events that these seeds had to reach, and that never occurred.
+    fn missing(&self, reduction: &Reduction) -> Vec<&'static str> {
+        let Reduction { short, guests, sources, array, intents, joins, .. } = *reduction;
+        let is_whole = !(short || guests || sources || array || intents || joins);
+        let mut needed = Vec::new();
+        if self.seeds >= SEEDS_FOR_ALL && is_whole {
+            needed.extend(self.general_events());
+        }
+        if self.seeds >= if guests { SEEDS_FOR_FLUSH_LOGS } else { SEEDS_FOR_ALL } && !joins {
+            needed.extend(self.flush_log_events());
+        }
+        needed.into_iter().filter(|(_, number)| *number == 0).map(|(name, _)| name).collect()
+    }
+
+    fn flush_log_events(&self) -> Vec<(&'static str, u64)> {
+        vec![
+            ("records of guest threads", self.stats.guest_records),
+            ("flushes by records", self.counters.flushes_by_record),
+            ("replays of flush logs with writes", self.stats.replays_with_writes),
+            ("such replays on a copy", self.stats.copies_with_replayed_writes),
+            ("reads on a full volume", self.stats.reads_on_full_volume),
+        ]
+    }
+
+    fn general_events(&self) -> Vec<(&'static str, u64)> {
         let (stats, counters) = (&self.stats, &self.counters);
-        let needed = [
+        vec![
             ("takeovers", counters.takeovers),
             ("replays that applied images", counters.replays_with_images),
             ("images applied", counters.images_applied),
@@ -126,9 +151,6 @@ impl Totals {
             ("direct writes of guests", stats.guest_overwrites),
             ("direct flushes of guests", stats.guest_flushes_direct),
             ("logged writes of guest threads", stats.guest_writes_logged),
-            ("records of guest threads", stats.guest_records),
-            ("flushes by records", counters.flushes_by_record),
-            ("writes replayed from flush logs", counters.flush_log_writes_replayed),
             ("writes of guests on the core thread", stats.guest_writes_on_core),
             ("deaths at a change of a redo log", stats.deaths_at_redo_log),
             ("guests resumed", stats.guests_resumed),
@@ -152,8 +174,7 @@ impl Totals {
             ("nodes evicted", counters.nodes_forgotten),
             ("layers merged", counters.layers_merged),
             ("extents copied by merges", counters.merges_copied),
-        ];
-        needed.into_iter().filter(|(_, number)| *number == 0).map(|(name, _)| name).collect()
+        ]
     }
 
     /// Prints the totals. Returns success if all seeds passed and all required events occurred.
@@ -164,11 +185,8 @@ impl Totals {
         for (name, number) in self.lines() {
             println!("{number:>12}  {}", name.replace('_', " "));
         }
-        let missing = self.missing();
-        let is_whole = !arguments.reduction.short
-            && !arguments.reduction.array
-            && !arguments.reduction.intents;
-        let is_poor = seeds >= SEEDS_FOR_ALL && is_whole && !missing.is_empty();
+        let missing = self.missing(&arguments.reduction);
+        let is_poor = !missing.is_empty();
         if !self.broken.is_empty() {
             println!("{} seeds break a rule", self.broken.len());
         } else if is_poor {
@@ -211,4 +229,18 @@ fn print_findings(arguments: &Arguments, run: &Run) {
         }
     }
     println!("  again: {}", arguments.again(run.seed, &arguments.reduction));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_swarm_with_guests_fails_if_no_replay_had_writes() {
+        let guests = Reduction { short: true, guests: true, ..Reduction::default() };
+        let mut totals = Totals { seeds: SEEDS_FOR_FLUSH_LOGS, ..Totals::default() };
+        assert!(totals.missing(&guests).contains(&"replays of flush logs with writes"));
+        totals.stats.replays_with_writes = 1;
+        assert!(!totals.missing(&guests).contains(&"replays of flush logs with writes"));
+    }
 }
