@@ -5,7 +5,7 @@ use crate::support::*;
 use futures_util::future::{join, join_all};
 use lunfs_core::env::Env;
 use lunfs_core::{FileId, Kind, RenameMode, Volume};
-use lunfs_format::{BellState, DOORBELLS, Doorbell, Request, SECTOR};
+use lunfs_format::{BLOCK, BellState, BlockNo, DOORBELLS, Doorbell, Inode, Request, SECTOR};
 
 const MIB: usize = 1 << 20;
 
@@ -27,6 +27,12 @@ async fn wait_until_freed(env: &Env, host: &Volume, before: u64) {
         }
     })
     .await;
+}
+
+fn is_freed(lun: &MemoryLun, host: &Volume, file: FileId) -> bool {
+    let at = file.addr.plus(1);
+    let inode = Inode::decode(&lun.get(at.offset(), BLOCK), host.superblock().volume, at);
+    inode.is_ok_and(|inode| inode.kind == lunfs_format::FileKind::Deleted)
 }
 
 /// Writes, appends, syncs, reads and stats an open deleted file.
@@ -180,7 +186,7 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
 /// One query covers many files, and unlink does not wait for it.
 #[test]
 fn mass_deletion_batches_opener_queries() {
-    on_volume(512 << 20, async |env, _| {
+    on_volume(512 << 20, async |env, lun| {
         let a = mount(env, "a").await;
         let b = mount(env, "b").await;
         let c = mount(env, "c").await;
@@ -198,7 +204,7 @@ fn mass_deletion_batches_opener_queries() {
             }
             within(env, 10_000, async {
                 for file in &files {
-                    while a.files.getattr(*file).await.is_ok() {
+                    while !is_freed(lun, &a, *file) {
                         sleep(env, 10).await;
                     }
                 }
@@ -213,7 +219,7 @@ fn mass_deletion_batches_opener_queries() {
 
 #[test]
 fn a_hung_host_keeps_its_files_until_it_is_recovered() {
-    on_volume(512 << 20, async |env, _| {
+    on_volume(512 << 20, async |env, lun| {
         let a = mount(env, "a").await;
         let b = mount(env, "b").await;
         let mut serve_a = Box::pin(a.serve());
@@ -227,10 +233,10 @@ fn a_hung_host_keeps_its_files_until_it_is_recovered() {
         let scenario = async {
             a.dirs.unlink(a.root(), b"f").await.expect("does not wait");
             sleep(env, 5000).await;
-            assert!(a.data.read(f, 0, MIB).await.expect("is not freed") == pattern(MIB, 1));
+            assert!(!is_freed(lun, &a, f));
             wait_for_takeovers(env, &a, 1).await;
             within(env, 60_000, async {
-                while a.data.read(f, 0, 1).await.is_ok() {
+                while !is_freed(lun, &a, f) {
                     sleep(env, 100).await;
                 }
             })
@@ -266,5 +272,98 @@ fn an_unanswered_opener_query_is_withdrawn() {
                 && bell.locks.contains(&f.addr)
         });
         assert_eq!(waiting.count(), 0);
+    });
+}
+
+/// Runs `delete` on the host `a`, which unmounts after the first step of the freeing that follows.
+async fn unmount_while_freeing(env: &Env, mut a: Host, b: &mut Host, delete: impl Future) {
+    while_serving(join(&mut a.serve, &mut b.serve), delete).await;
+    // Its query is sent, and acknowledged before the unmount begins.
+    while_serving(&mut a.serve, sleep(env, 100)).await;
+    while_serving(&mut b.serve, sleep(env, 500)).await;
+    let (unmounted, _) = join(a.volume.unmount(), a.serve).await;
+    unmounted.expect("unmount");
+}
+
+/// Runs `read` until it has submitted a read of `inode`, and returns that request, which is held.
+async fn hold_at_inode<T: std::fmt::Debug>(
+    lun: &MemoryLun,
+    hosts: [&mut Host; 2],
+    inode: BlockNo,
+    read: impl Future<Output = T> + Unpin,
+) -> lunfs_testkit::Request {
+    lun.once(Fault::Hold, move |it| it.op == Op::Read && it.covers(inode.offset()));
+    let [a, b] = hosts;
+    let [held] = while_serving(join(read, join(&mut a.serve, &mut b.serve)), lun.wait_held()).await;
+    held
+}
+
+fn inode_on_lun(lun: &MemoryLun, host: &Volume, id: BlockNo) -> Inode {
+    let at = id.plus(1);
+    Inode::decode(&lun.get(at.offset(), BLOCK), host.superblock().volume, at).expect("an inode")
+}
+
+/// A host unmounted after it had emptied a deleted file, and before it had marked it deleted. A
+/// lookup that had found the name just before returned the file with a size of zero.
+#[test]
+fn a_partly_freed_file_is_gone_for_every_reader() {
+    on_volume(256 << 20, async |env, lun| {
+        let (mut a, mut b) = (mount_host(env, "a").await, mount_host(env, "b").await);
+        let (deleter, reader) = (a.volume.clone(), b.volume.clone());
+        let f = while_serving(&mut a.serve, make(&deleter, "f", pattern(12_288, 1))).await;
+        let mut lookup = reader.dirs.lookup(reader.root(), b"f");
+        let held = hold_at_inode(lun, [&mut a, &mut b], f.addr, &mut lookup).await;
+        let unlink = async { deleter.dirs.unlink(deleter.root(), b"f").await.expect("unlink") };
+        unmount_while_freeing(env, a, &mut b, unlink).await;
+        let left = inode_on_lun(lun, &reader, f.addr);
+        assert_eq!((left.kind, left.size), (lunfs_format::FileKind::File, 0));
+
+        lun.release(&held);
+        let reads = async {
+            assert_eq!(lookup.await.map(|it| it.size).map_err(|e| e.kind), Err(Kind::NotFound));
+            assert_eq!(reader.files.getattr(f).await.expect_err("is gone").kind, Kind::Stale);
+            // Enough of them to acquire the lock.
+            for _ in 0..8 {
+                assert_eq!(reader.data.read(f, 0, 1).await.expect_err("is gone").kind, Kind::Stale);
+            }
+            assert!(reader.files.cacheable_attr(f).is_none());
+            reader.unmount().await.expect("unmount");
+        };
+        join(b.serve, reads).await;
+        check_clean(env).await;
+    });
+}
+
+/// `stat` reads a disk and then its top, which a rollback may have replaced in between.
+#[test]
+fn a_disk_does_not_show_the_size_of_a_partly_freed_top() {
+    on_volume(256 << 20, async |env, lun| {
+        let (mut a, mut b) = (mount_host(env, "a").await, mount_host(env, "b").await);
+        let (owner, reader) = (a.volume.clone(), b.volume.clone());
+        let d = while_serving(&mut a.serve, async {
+            let d = disk(&owner, "d", 8 << 20).await;
+            owner.disks.snapshot(d, b"s").await.expect("snapshot");
+            owner.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
+            d
+        })
+        .await;
+        while_serving(join(&mut a.serve, &mut b.serve), reader.files.getattr(d))
+            .await
+            .expect("stat");
+        let top = FileId::from(inode_on_lun(lun, &reader, d.addr).top.expect("a disk")).addr;
+        let mut stat = reader.files.getattr(d);
+        let held = hold_at_inode(lun, [&mut a, &mut b], top, &mut stat).await;
+        let rollback = async { owner.disks.rollback(d, b"s").await.expect("rollback") };
+        unmount_while_freeing(env, a, &mut b, rollback).await;
+        let left = inode_on_lun(lun, &reader, top);
+        assert_eq!((left.kind, left.size), (lunfs_format::FileKind::Layer, 0));
+
+        lun.release(&held);
+        let reads = async {
+            assert_eq!(stat.await.expect("stat").size, 8 << 20);
+            reader.unmount().await.expect("unmount");
+        };
+        join(b.serve, reads).await;
+        check_clean(env).await;
     });
 }

@@ -103,9 +103,14 @@ impl Files {
         })
     }
 
-    /// The attributes of a disk's top layer. `None`: it was replaced and freed in the meantime.
+    /// The attributes of a disk's top layer. `None`: it was replaced in the meantime, and may be
+    /// partly freed.
     async fn top_attr(&self, disk: FileId, top: FileId) -> Result<Option<Attr>> {
-        match self.inodes.with_view(top, async |view| Ok(self.attr_of(top, &view.inode))).await {
+        let read = self.inodes.with_view(top, async |view| match view.inode.layer.names {
+            0 => Err(Kind::Stale.into()),
+            _ => Ok(self.attr_of(top, &view.inode)),
+        });
+        match read.await {
             Err(e) if e.kind == Kind::Stale && !self.has_top(disk, top).await? => Ok(None),
             Err(e) if e.kind == Kind::Stale => {
                 let missing = Error::damaged(disk.addr.plus(1), "the top layer is missing");
@@ -120,7 +125,9 @@ impl Files {
     /// The size of a disk is under another lock. The kernel rereads an ACL only together with the
     /// attributes, so it must ask for those of a file that has one.
     pub fn cacheable_attr(&self, file: FileId) -> Option<Attr> {
-        let inode = &self.inodes.try_view(file).filter(|_| self.inodes.may_cache(file))?.inode;
+        let view = self.inodes.try_view(file).filter(|_| self.inodes.may_cache(file))?;
+        view.ensure_whole().ok()?;
+        let inode = &view.inode;
         let is_acl = |key: &[u8]| key.starts_with(acl::ACCESS) || key.starts_with(acl::DEFAULT);
         let may_have_acl = match &inode.xattrs {
             Tree::Empty => false,

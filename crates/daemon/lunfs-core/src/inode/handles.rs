@@ -62,7 +62,7 @@ impl Handles {
         }
     }
 
-    /// An unlinked file can be opened only while another handle is open.
+    /// An unlinked file can be opened or read only while another handle is open.
     pub fn ensure_linked(&self, inode: &Inode) -> Result<()> {
         if inode.nlink == 0 && self.all.get() == self.opening.get() {
             return Err(Error::new(Kind::Stale, "the file was deleted"));

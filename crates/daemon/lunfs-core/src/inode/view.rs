@@ -5,6 +5,8 @@
 //!
 //! A lock without an exclusive holder changes its image before the inode changes. Data read between
 //! two reads of the same image is thus consistent (docs/reference/protocol.md#locks).
+//!
+//! Invariant: no reader sees a file without links unless this host has it open (R13).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -128,6 +130,24 @@ impl<'v> View<'v> {
     fn has_shown_only_verified_inode(&self) -> bool {
         matches!(&self.protection, Protection::Optimistic { lock, has_read_node }
             if lock.mode == LockMode::Free && !has_read_node.get())
+    }
+
+    /// Fails for a file that may be partly freed. Freeing takes several transactions, and its host
+    /// may unmount or die between them. Only a handle keeps it from beginning.
+    ///
+    /// A layer never has links, and a directory is empty before it loses its name.
+    pub fn ensure_whole(&self) -> Result<()> {
+        let is_exempt = matches!(self.inode.kind, FileKind::Layer | FileKind::Directory);
+        if self.inode.nlink > 0 || is_exempt {
+            return Ok(());
+        }
+        self.inodes.state(self.id).handles.ensure_linked(&self.inode)
+    }
+
+    /// Reads through this view, unless the file may be partly freed.
+    async fn read<T>(&self, read: &mut impl AsyncFnMut(&View<'_>) -> Result<T>) -> Result<T> {
+        self.ensure_whole()?;
+        read(self).await
     }
 
     /// Whether this host holds the lock.
@@ -312,7 +332,7 @@ impl Inodes {
                 Some(view) => view,
                 None => Box::pin(self.view_or_acquire(id, reads)).await?,
             };
-            let result = read(&view).await;
+            let result = view.read(read).await;
             let is_verified = reads == Reads::Metadata && view.has_shown_only_verified_inode();
             if is_verified || view.is_valid().await? {
                 return result;
@@ -320,7 +340,7 @@ impl Inodes {
             self.device.count(|c| c.reads_retried += 1);
         }
         // Writers keep invalidating the view; read under the lock.
-        read(&Box::pin(self.held_view(id)).await?).await
+        Box::pin(self.held_view(id)).await?.read(read).await
     }
 
     async fn held_view(&self, id: FileId) -> Result<View<'_>> {
