@@ -253,21 +253,42 @@ impl Heartbeat {
         random
     }
 
+    /// Whether an offline command has marked the host dead, which erases its `run`.
+    pub fn is_marked_dead(&self) -> bool {
+        matches!(self.state, HeartbeatState::Dead | HeartbeatState::Claimed) && self.run == [0; 16]
+    }
+
+    /// A `run` that names the host's version. Of an erased one, `progress` proves that of 0.7.0.
+    fn versioned_run(&self) -> [u8; 16] {
+        if self.is_marked_dead() && self.progress >= Self::FIRST_PROGRESS {
+            return Self::new_run(self.run);
+        }
+        self.run
+    }
+
     /// Whether the host's version notes its changes in the listings of dead daemons.
     pub fn notes_changes(&self) -> bool {
-        self.run.ends_with(&NOTES_CHANGES)
+        self.versioned_run().ends_with(&NOTES_CHANGES)
+    }
+
+    /// Whether the host may be older than 0.5.0, and may have used files or still come to do so.
+    pub fn may_precede_notes(&self) -> bool {
+        let died_joining = self.is_marked_dead() && self.progress == 0;
+        self.state != HeartbeatState::Free && !self.notes_changes() && !died_joining
     }
 
     /// Whether the host's version gives the domains of libvirt their vhost-user-blk exports.
     pub fn manages_sockets(&self) -> bool {
-        self.knows(Feature::Anchors) && self.run[4..6] == MANAGES_SOCKETS
+        self.knows(Feature::Anchors) && self.versioned_run()[4..6] == MANAGES_SOCKETS
     }
 
     /// Whether the host's version supports a feature, and follows the upgrade to it.
     pub fn knows(&self, feature: Feature) -> bool {
         match feature {
             Feature::Subextents => self.knows_subextents,
-            Feature::Anchors => self.notes_changes() && self.run[6..10] == KNOWS_ANCHORS,
+            Feature::Anchors => {
+                self.notes_changes() && self.versioned_run()[6..10] == KNOWS_ANCHORS
+            }
             Feature::FlushLogs => self.manages_sockets() && self.progress >= Self::FIRST_PROGRESS,
         }
     }
@@ -453,6 +474,20 @@ mod tests {
         let bytes = with(bytes.as_slice(), &LAYOUT, "counter", 1233);
         let error = Heartbeat::decode(&bytes, VOLUME, SlotNo(7)).unwrap_err();
         assert_eq!(error, DecodeError::BadField { field: "version", value: 1234 });
+    }
+
+    #[test]
+    fn a_host_that_was_marked_dead_counts_as_older_only_if_it_may_have_served_as_such() {
+        for state in [HeartbeatState::Dead, HeartbeatState::Claimed] {
+            for (progress, is_recent, is_older) in
+                [(0, false, false), (1, false, true), (Heartbeat::FIRST_PROGRESS, true, false)]
+            {
+                let marked = Heartbeat { state, progress, run: [0; 16], ..dead() };
+                assert_eq!(marked.knows(Feature::FlushLogs), is_recent);
+                assert_eq!(marked.may_precede_notes(), is_older);
+                assert!(Heartbeat { run: [1; 16], ..marked }.may_precede_notes());
+            }
+        }
     }
 
     #[test]

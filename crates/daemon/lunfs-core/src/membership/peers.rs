@@ -24,8 +24,8 @@ impl Membership {
 
     /// Whether a host before 0.5.0, dead or alive, has a slot of a volume for several machines.
     pub(crate) async fn has_older_machines(&self) -> Result<bool> {
-        let is_older = |it: &Heartbeat| it.state != HeartbeatState::Free && !it.notes_changes();
-        Ok(self.array.is_some() && self.hosts_in_used_slots().await?.iter().any(is_older))
+        Ok(self.array.is_some()
+            && self.hosts_in_used_slots().await?.iter().any(Heartbeat::may_precede_notes))
     }
 
     /// Whether it is known without I/O that no other host runs.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use lunfs_core::read_superblock;
-use lunfs_format::{ClaimFailure, SUPERBLOCK_COPIES, Timing, Upgrade};
+use lunfs_format::{ClaimFailure, Heartbeat, SUPERBLOCK_COPIES, Timing, Upgrade};
 use lunfs_rules::rejoin;
 
 use lunfs_core::export::Refusal;
@@ -471,6 +471,32 @@ fn without_a_user_a_guest_resumes_only_if_other_writers_would_show_or_are_expect
             let next = host.machine.mount().await.expect("mount");
             let export = Export::new(&next.volume, &on, id, is_shared).await;
             assert_eq!(export.admits(1).await, is_shared || is_safe && !has_older, "{case}");
+        });
+    }
+}
+
+/// An offline command erases the `run` of the hosts that it marks dead, and their version with it.
+/// Until the takeover they passed for hosts before 0.5.0, and the guest of a plain file was refused.
+#[test]
+fn a_guest_resumes_beside_the_slot_of_a_recent_host_that_was_marked_dead() {
+    for (progress, resumes) in [(Heartbeat::FIRST_PROGRESS, true), (0, true), (1, false)] {
+        with_san(async move |san| {
+            let (host, other) = (san.host(1).await, san.host(2).await);
+            let on = exports::machine(1);
+            let id = host.create().await;
+            let export = Export::new(&host.volume, &on, id, false).await;
+            assert!(export.admits(1).await);
+            host.leave().await;
+            drop(export);
+            other.kill();
+            san.edit(1, |dead| dead.progress = progress);
+            host.machine.tune(lunfs_core::Tuning::default(), false).await.expect("tune");
+            san.edit(1, |dead| claim_by(dead, 5));
+
+            let next = host.machine.mount().await.expect("mount");
+            let export = Export::new(&next.volume, &on, id, false).await;
+            assert_eq!(export.admits(1).await, resumes, "{progress}");
+            assert!(san.get(1).is_marked_dead(), "the takeover is unfinished");
         });
     }
 }

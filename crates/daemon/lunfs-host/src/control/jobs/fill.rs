@@ -13,7 +13,6 @@ use lunfs_api::source::{Description, InUse, Needed, Origin, Properties, SourceSt
 use lunfs_core::{
     DiskSource, FileId, NewFile, NewSource, RunningFill, Source, SourceMode, SourceStatus, Sources,
 };
-use lunfs_format::HeartbeatState;
 use lunfs_format::xattr::BOOT_XATTR;
 use lunfs_rules::disk_state::Operation;
 use tokio::task::spawn_local;
@@ -145,7 +144,7 @@ impl Server {
             return Ok(());
         }
         let mut hosts = self.volume.hosts().await?.into_iter().filter_map(|it| it.heartbeat);
-        if hosts.all(|it| it.state == HeartbeatState::Free || it.notes_changes()) {
+        if !hosts.any(|it| it.may_precede_notes()) {
             return Ok(());
         }
         let why = "a host of this volume runs 0.4.0, which cannot read this source: upgrade it, \
