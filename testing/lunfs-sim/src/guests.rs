@@ -112,6 +112,7 @@ impl GuestOptions {
                 42..50 => Some(Aim::OverlappingWrites),
                 50..60 => Some(Aim::LateAnchoredWrite),
                 60..85 => Some(Aim::FlushLog),
+                94..100 => Some(Aim::Restart),
                 _ => None,
             },
             anchors: false,
@@ -128,6 +129,7 @@ impl GuestOptions {
         let (rivals, neighbours) = match drawn.aim {
             Some(Aim::EarlyRival) => (600_000, Some(20 * MILLISECOND)),
             Some(Aim::LateWriter) => (0, Some(100 * MILLISECOND)),
+            Some(Aim::Restart) => (0, None),
             Some(Aim::WriteBeyondEnd | Aim::TrimBesideWrite | Aim::OverlappingWrites) => (0, None),
             Some(Aim::LateAnchoredWrite) => {
                 let deaths = drawn.deaths / 10;
@@ -171,9 +173,14 @@ impl GuestOptions {
         self.aim == Some(Aim::FlushLog)
     }
 
-    /// Whether the run aims at a plain file that several machines write.
+    /// Whether the run aims at a plain file that several machines can write.
     pub fn needs_machines(&self) -> bool {
-        matches!(self.aim, Some(Aim::EarlyRival | Aim::LateWriter))
+        matches!(self.aim, Some(Aim::EarlyRival | Aim::LateWriter | Aim::Restart))
+    }
+
+    /// Whether its guests stay through each unmount.
+    pub fn outlast_unmounts(&self) -> bool {
+        self.aim == Some(Aim::Restart)
     }
 }
 

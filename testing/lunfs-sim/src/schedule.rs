@@ -11,6 +11,7 @@ mod joins;
 pub mod parameters;
 mod quiet;
 mod short;
+mod takeovers;
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

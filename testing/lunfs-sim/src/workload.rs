@@ -7,6 +7,7 @@
 pub mod audit;
 mod cross_host;
 mod data;
+mod deletions;
 mod disks;
 pub(crate) mod kernel;
 pub mod kinds;

@@ -22,6 +22,8 @@ pub enum Aim {
     EarlyRival,
     /// The same, but that host keeps the lock, and opens and writes the file after the recovery.
     LateWriter,
+    /// A daemon restarts under the guest of a plain file, while a takeover is unfinished.
+    Restart,
     /// A daemon dies in a write beyond the end of its file, which is resized before the replay.
     WriteBeyondEnd,
     /// A daemon dies after a flush of a guest's thread, while a record is in flight.

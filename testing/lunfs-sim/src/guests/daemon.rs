@@ -125,7 +125,7 @@ impl Export {
     /// May restart the daemon under a connected guest, and then never returns.
     pub async fn maybe_restart(&self, file: &BlockFile, vm: &Vm) {
         if self.world.guests.has_faults.get()
-            && self.rng.percent(20)
+            && (self.rng.percent(20) || self.options.outlast_unmounts() && self.is_ending())
             && self.attempt("restart", file.refusal_after_restart()).await == Some(None)
         {
             self.world.log(self.owner, || format!("restarts under guest {}", vm.guest));

@@ -38,6 +38,10 @@ pub enum JoinEvent {
     RivalClaimers,
     /// A claimer dies in its replay, and the next one repeats the fence beside a paused host.
     InheritedFence,
+    /// Hosts leave, join or register again while a claimer is held up.
+    ChangeInTakeover,
+    /// All hosts join beside a slot that a tool has marked dead.
+    JoinBesideMarkedSlot,
 }
 
 impl Parameters {
@@ -60,6 +64,8 @@ impl Parameters {
         for event in [StuckJoin, StuckLeave, BootTogether, ToolOverClaim, ToolAfterTool] {
             array.events.extend(vec![ArrayEvent::Aimed(event); *rng.pick(&[0, 5, 20])]);
         }
+        let weight = *SeededRng::stream(self.world.seed, "takeovers").pick(&[0, 10, 40]);
+        array.events.extend(vec![ArrayEvent::Aimed(JoinEvent::ChangeInTakeover); weight]);
         match rng.below(10) {
             0 => self.aim_only_at(StuckHint, Aborts::Never),
             1 | 2 => self.aim_only_at(RivalClaimers, Aborts::Instant),
@@ -101,6 +107,8 @@ impl Run<'_> {
             JoinEvent::StuckHint => self.stick_hint(victim),
             JoinEvent::RivalClaimers => self.pause_winning_claimer(victim, rng),
             JoinEvent::InheritedFence => self.pause_beside_inherited_fence(victim, rng),
+            JoinEvent::ChangeInTakeover => self.change_hosts_in_takeover(victim, rng),
+            JoinEvent::JoinBesideMarkedSlot => self.mark_slot_dead(victim, rng, supervision),
             JoinEvent::BootTogether => self.boot_together(rng),
             JoinEvent::ToolOverClaim => self.run_tool_over_claim(victim, rng, supervision),
             JoinEvent::ToolAfterTool => self.run_tool_after_tool(victim, rng, supervision),
@@ -108,7 +116,7 @@ impl Run<'_> {
         supervision.is_on.set(true);
     }
 
-    fn run_for(&self, time: u64, is_done: impl FnMut() -> bool) {
+    pub(super) fn run_for(&self, time: u64, is_done: impl FnMut() -> bool) {
         self.world.run(self.world.executor.now() + time, is_done);
     }
 
@@ -130,7 +138,7 @@ impl Run<'_> {
     }
 
     /// Waits for the next claim.
-    fn next_claimer(&self) -> Option<Owner> {
+    pub(super) fn next_claimer(&self) -> Option<Owner> {
         self.last_claimer.take();
         self.run_for(60 * SECOND, || self.last_claimer.get().is_some());
         self.last_claimer.get().filter(|claimer| self.world.is_alive(*claimer))

@@ -69,7 +69,7 @@ impl Parameters {
         };
         let has_sources = SeededRng::stream(seed, "sources").percent(SOURCE_SHARE);
         let drawn = if has_sources { drawn.with_sources() } else { drawn };
-        if rng.percent(GUEST_SHARE) { drawn.with_guests() } else { drawn }
+        if rng.percent(GUEST_SHARE) { drawn.with_guests() } else { drawn.sometimes_with_deleters() }
     }
 
     /// The same short run with disks that have sources.
@@ -86,6 +86,9 @@ impl Parameters {
         let drawn = Parameters { guests: Some(guests), pace, ..self };
         if guests.has_databases() {
             return drawn.for_databases();
+        }
+        if guests.outlast_unmounts() {
+            return drawn.on_calm_array().with_unfinished_takeovers();
         }
         if guests.needs_machines() { drawn.on_calm_array() } else { drawn }
     }

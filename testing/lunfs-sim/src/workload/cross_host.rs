@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lunfs_core::{Access, Attr, DirEntry, FileId, FileKind, Kind, RenameMode, Result, SetAttr};
 
+use super::kinds;
 use super::naming::new;
 use super::{Next, Worker};
 use crate::model::content::{BLOCK, tagged_bytes};
@@ -86,7 +87,7 @@ impl Worker {
     }
 
     /// Looks up another worker's shared name and reads the file.
-    async fn lookup_shared(&self) -> Next {
+    pub(super) async fn lookup_shared(&self) -> Next {
         let names = self.world.model.shared_names();
         let Some(shared) = self.fixture.shared.filter(|_| !names.is_empty()) else {
             return Next::Continue;
@@ -164,6 +165,11 @@ impl Worker {
     }
 
     async fn read_shared(&self, number: u64, attr: &Attr) -> Next {
+        if self.kind() == kinds::Kind::Deleter
+            && let Err(next) = self.watch(number, attr.id).await
+        {
+            return next;
+        }
         if !attr.is_disk && self.rng.percent(30) {
             return self.keep_open(number, attr.id).await;
         }
@@ -175,16 +181,8 @@ impl Worker {
         drop(step);
         match result {
             Ok(found) => {
-                // A file that lost its name meanwhile may be gone in part.
-                if !self.world.model.with_file(number, |file| file.is_unlinking) {
-                    self.world.model.check_bytes(
-                        number,
-                        at..at + len as u64,
-                        &found,
-                        self.owner,
-                        observation.from,
-                    );
-                }
+                let range = at..at + len as u64;
+                self.world.model.check_bytes(number, range, &found, self.owner, observation.from);
                 self.done()
             }
             Err(error) if matches!(error.kind, Kind::Stale | Kind::NotFound) => {

@@ -32,6 +32,10 @@ pub(super) enum Action {
     RecycleNodes,
     CycleSnapshot,
     Leave,
+    /// Removes a name, and often unmounts while the file is being freed.
+    RemoveAndLeave,
+    /// Looks up a shared name, and reads its file.
+    LookUp,
     /// A random snapshot operation.
     Snapshots,
     /// Byte-range locking on a common file.
@@ -77,10 +81,12 @@ pub enum Kind {
     Merger,
     /// Instant and archived disks.
     Restorer,
+    /// Deletes files just before it unmounts, and watches those of others without opening them.
+    Deleter,
 }
 
 impl Kind {
-    /// All of them.
+    /// Those that any run may draw.
     pub const ALL: [Kind; 16] = [
         Kind::Mixed,
         Kind::NameStorm,
@@ -181,6 +187,12 @@ impl Kind {
                 (12, Action::Snapshots),
                 (8, Action::Remove),
             ],
+            Kind::Deleter => &[
+                (25, Action::Create),
+                (30, Action::Append),
+                (15, Action::RemoveAndLeave),
+                (30, Action::LookUp),
+            ],
             Kind::Visitor => &[(3, Action::Leave), (57, Action::Data), (40, Action::Names)],
         }
     }
@@ -214,6 +226,8 @@ impl Worker {
             Action::Across => self.use_shared().await,
             Action::Create => self.create_if_room().await,
             Action::Remove => self.remove().await,
+            Action::RemoveAndLeave => self.remove_and_leave().await,
+            Action::LookUp => self.lookup_shared().await,
             Action::Rename => self.rename().await,
             Action::Attributes => self.attributes().await,
             Action::List => self.list_directory().await,
