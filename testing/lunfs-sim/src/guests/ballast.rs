@@ -42,7 +42,7 @@ impl Export {
         self.attempt("ballast", self.fill(volume)).await;
         let by = Read { begun: world.model.tick(), ..Read::LAST };
         let reading = volume.data.read(disk.id, 0, DISK_SIZE as usize);
-        if let Some(read) = self.attempt("a read on a full volume", reading).await {
+        if let Some(read) = self.attempt_read("a read on a full volume", reading).await {
             world.count(|stats| stats.reads_on_full_volume += 1);
             if let Err(what) = disk.contents.check(by, &WHOLE, &read) {
                 world.findings.add(*owner, what);

@@ -288,7 +288,7 @@ impl<'a> Connection<'a> {
             }
         };
         let by = Read { guest: self.vm.guest, begun: world.model.tick() };
-        let read = self.export.attempt("a guest's read", reading).await?;
+        let read = self.export.attempt_read("a guest's read", reading).await?;
         if let Err(what) = disk.contents.check(by, range, &read) {
             world.findings.add(*owner, what);
         }

@@ -96,7 +96,6 @@ fn check_copy(world: &World, disk: &Disk, image: Image) -> Result<(), String> {
     };
     match time.run(LIMITS, mount_and_read(world, disk, env)) {
         Ok(Ok(read)) => disk.contents.check(Read::LAST, &WHOLE, &read),
-        Ok(Err(error)) if error.kind == Kind::NoSpace => Ok(()),
         Ok(Err(error)) => Err(format!("a read fails with {:?}: {error}", error.kind)),
         Err(hang) => Err(format!("a read hangs: {hang}")),
     }

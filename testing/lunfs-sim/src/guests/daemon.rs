@@ -425,6 +425,20 @@ impl Export {
         result.ok()
     }
 
+    /// The same for a read, which must need no space, even if it replays a flush log.
+    pub async fn attempt_read(
+        &self,
+        what: &'static str,
+        reading: impl Future<Output = Result<Vec<u8>, Error>>,
+    ) -> Option<Vec<u8>> {
+        let report = |error: &Error| {
+            if error.kind == Kind::NoSpace {
+                self.world.findings.add(self.owner, format!("{what} needs space: {error}"));
+            }
+        };
+        self.attempt(what, async { reading.await.inspect_err(report) }).await
+    }
+
     /// Runs a request, in which the daemon dies once its log has a further entry.
     pub async fn die_after_append(&self, request: impl Future<Output = ()>) {
         self.faults.dies_after_append.set(true);
