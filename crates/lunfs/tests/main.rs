@@ -7,6 +7,7 @@ mod backup;
 mod busy;
 mod commands;
 mod containers;
+mod copies;
 mod deleted;
 mod direct;
 mod disks;

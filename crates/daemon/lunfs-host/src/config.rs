@@ -12,9 +12,10 @@ pub struct MountConfig {
     pub name: String,
     /// The source, as given.
     pub source: String,
-    /// The open source, which carries the volume's I/O.
+    /// The open source, for its identity and its locks. Its bytes may not be those of the volume.
     pub lun: Arc<Source>,
-    /// The LUN for direct I/O on the core thread; `None` passes all such I/O through the core.
+    /// The only handle for I/O that bypasses the core, on any thread. A copy has none, because the
+    /// writes of its replays are only in memory.
     pub direct: Option<UringLun>,
     /// The I/O engine: io_uring, or threads where that is unavailable.
     pub engine: IoEngine,

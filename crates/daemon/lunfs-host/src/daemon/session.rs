@@ -163,8 +163,7 @@ fn start(
     succession: Succession,
 ) -> Result<(Session, Vec<WaitingVm>)> {
     let signals = Signals::listen_for_mount()?;
-    let exports =
-        Exports::new(volume, (Arc::clone(&config.lun), config.direct.clone()), config.read_only);
+    let exports = Exports::new(volume, &config.lun, config.direct.clone(), config.read_only);
     let waiting = exports.find_waiting_vms().map_err(|e| HostError::new(e.what))?;
     let kernel = FuseMount::start(volume, fuse, config.direct.clone())?;
     cause::forget(kernel.mount());

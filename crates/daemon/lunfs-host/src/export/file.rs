@@ -20,7 +20,7 @@ use lunfs_sys::image_format::HEAD;
 use super::connections::Connections;
 use super::counts::IoCounts;
 use super::raw::holds_image;
-use crate::lun::{Buffer, Source, UringLun};
+use crate::lun::{Buffer, UringLun};
 
 /// Bytes per read or write of the volume, as with FUSE.
 pub const PIECE: u64 = 1 << 20;
@@ -45,10 +45,8 @@ pub struct ExportedFile {
     since: Option<SnapshotStatus>,
     pub connections: Connections,
     pub counts: Arc<IoCounts>,
-    /// The LUN for the direct I/O of guest threads.
-    pub lun: Arc<Source>,
-    /// The same for direct I/O from the daemon's own buffers; `None` disables it.
-    direct: Option<UringLun>,
+    /// The LUN for all direct I/O, also of guest threads. Without it, the core serves each request.
+    pub direct: Option<UringLun>,
     /// Identifies the disk to the guest.
     pub serial: String,
     /// The export number that owns its image locks.
@@ -61,9 +59,6 @@ pub struct ExportedFile {
     last_size: Cell<u64>,
 }
 
-/// The LUN as guest threads and as the core thread reach it.
-pub type Luns = (Arc<Source>, Option<UringLun>);
-
 impl std::ops::Deref for ExportedFile {
     type Target = BlockFile;
 
@@ -74,8 +69,11 @@ impl std::ops::Deref for ExportedFile {
 
 impl ExportedFile {
     /// Serves `block`, or that snapshot of it.
-    pub async fn new(block: BlockFile, snapshot: Option<&str>, luns: Luns) -> Result<Self> {
-        let (lun, direct) = luns;
+    pub async fn new(
+        block: BlockFile,
+        snapshot: Option<&str>,
+        direct: Option<UringLun>,
+    ) -> Result<Self> {
         let snapshot = match snapshot {
             Some(name) => Some(snapshot_named(&block.volume, block.id, name).await?),
             None => None,
@@ -86,7 +84,6 @@ impl ExportedFile {
             since: None,
             connections: Connections::default(),
             counts: Arc::default(),
-            lun,
             direct,
             serial: String::new(),
             locked: Cell::new(None),

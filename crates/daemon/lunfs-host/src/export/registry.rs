@@ -45,13 +45,12 @@ use lunfs_core::export::unlist_all;
 use lunfs_core::{FileId, Volume};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
-use rustix::fs::{OFlags, fcntl_getfl};
 use start::Start;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task;
 
 use super::counts::IoCounts;
-use super::file::{ExportedFile, Luns};
+use super::file::ExportedFile;
 use super::held::HeldFiles;
 use super::keeper::Keeper;
 use super::locks::next_number;
@@ -60,6 +59,7 @@ use super::machine::REDO_LOGS;
 use super::one_file::{FileState, MountName};
 use super::serials::{Serials, legacy_serial};
 use super::sockets::Name;
+use crate::lun::{Source, UringLun};
 use crate::sys::socket::{Owner, Socket};
 
 pub(super) use lunfs_api::request::Protocol;
@@ -117,7 +117,7 @@ pub(crate) struct ExportOptions {
 pub(crate) struct Exports {
     weak: Weak<Exports>,
     volume: Rc<Volume>,
-    luns: Luns,
+    direct: Option<UringLun>,
     read_only: bool,
     list: RefCell<Vec<Rc<Export>>>,
     log_paths: LogPaths,
@@ -190,10 +190,15 @@ impl Endpoint {
 }
 
 impl Exports {
-    /// `read_only` applies to the whole mount.
-    pub fn new(volume: &Rc<Volume>, luns: Luns, read_only: bool) -> Rc<Exports> {
+    /// `lun` only names the redo logs. `read_only` applies to the whole mount.
+    pub fn new(
+        volume: &Rc<Volume>,
+        lun: &Source,
+        direct: Option<UringLun>,
+        read_only: bool,
+    ) -> Rc<Exports> {
         let identity = volume.superblock().identity;
-        let log_paths = LogPaths::new(Path::new(REDO_LOGS), identity, &luns.0);
+        let log_paths = LogPaths::new(Path::new(REDO_LOGS), identity, lun);
         sweep(&log_paths.machine);
         Rc::new_cyclic(|weak| Exports {
             weak: weak.clone(),
@@ -201,7 +206,7 @@ impl Exports {
             passing: Mutex::default(),
             volume: Rc::clone(volume),
             log_paths,
-            luns,
+            direct,
             read_only,
             list: RefCell::default(),
             redo_log: RefCell::default(),
@@ -220,8 +225,8 @@ impl Exports {
     /// Finds the VMs whose daemon died. After an error the mount must not start, since it would
     /// admit other writers to their files.
     pub fn find_waiting_vms(&self) -> lunfs_core::Result<Vec<WaitingVm>> {
-        // A LUN that is opened read-only is a copy, for which no VM waits.
-        if fcntl_getfl(&self.luns.0).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDONLY) {
+        // Only a copy has no direct I/O, and no VM waits for a copy.
+        if self.direct.is_none() {
             return Ok(Vec::new());
         }
         self.log_paths

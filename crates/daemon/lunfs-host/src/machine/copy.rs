@@ -7,10 +7,11 @@
 //!
 //! The journals in the copy are replayed and the mount has a slot and a journal as usual, but no
 //! write reaches the copy or the original. The overlay holds the metadata that was not yet
-//! checkpointed, and one sector for each frequently read file.
+//! checkpointed, the data of replayed flush logs, and one sector for each frequently read file.
 //!
 //! Invariants:
 //! - The copy is open read-only.
+//! - Only the core reads files from it: the mount has no handle for direct I/O (`MountConfig`).
 //! - This process holds all liveness locks of the copy shared, so no process on this machine can
 //!   mount it for writing, format it or repair it meanwhile.
 //! - No host writes a heartbeat to it. If one does, the source is a volume in use, perhaps by

@@ -48,9 +48,13 @@ pub async fn serve<R: GuestRequest, F: Frontend<Request = R>>(
 ) -> io::Result<()> {
     let (commands, mut received) = mpsc::unbounded_channel();
     let (exit, mut exited) = oneshot::channel();
-    let uring = GuestUring::new(Arc::clone(&file.lun)).map_err(warn_no_uring).ok();
-    let pipeline = Pipeline::new(Arc::clone(mailbox), commands, uring);
-    let frontend = frontend(pipeline.with_flusher(Flusher::new(Arc::clone(&file.lun))));
+    let direct = file.direct.as_ref();
+    let uring = direct.and_then(|lun| GuestUring::new(lun.source()).map_err(warn_no_uring).ok());
+    let mut pipeline = Pipeline::new(Arc::clone(mailbox), commands, uring);
+    if let Some(lun) = direct {
+        pipeline = pipeline.with_flusher(Flusher::new(lun.source()));
+    }
+    let frontend = frontend(pipeline);
     POOL.least_loaded()?.push(Box::new(Served { frontend, result: None, exit }));
 
     let (permits, gone) = (Permits::default(), Rc::new(Interrupt::of_sources()));

@@ -115,7 +115,7 @@ impl Exports {
         self.keeper_and_mount()?.0.prepare().await;
         let Some(offer) = offer else {
             // The first export of a mount would do that while its guest waits.
-            if let (_, Some(lun)) = &self.luns {
+            if let Some(lun) = &self.direct {
                 lun.register_arena().await;
             }
             return match self.files_of(disk).is_empty() {

@@ -275,7 +275,7 @@ impl Exports {
                 "it is anchored, and a TPM needs the page cache: `lunfs disk share --undo` it";
             return Err(lunfs_core::Error::new(Kind::Invalid, why));
         }
-        let mut file = ExportedFile::new(block, snapshot, self.luns.clone()).await?;
+        let mut file = ExportedFile::new(block, snapshot, self.direct.clone()).await?;
         if !file.is_read_only() {
             // The clients' credentials are unknown, so assume no privileges.
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
@@ -291,7 +291,7 @@ impl Exports {
             file.probe.set(Some(resembles_image));
         }
         file.serial = self.serials.of_export(&file).await?;
-        if let (_, Some(lun)) = &self.luns {
+        if let Some(lun) = &self.direct {
             lun.register_arena().await;
         }
         if !file.is_read_only() {
