@@ -52,6 +52,7 @@ mod named_locks;
 mod names;
 mod options;
 mod output_errors;
+mod pool_refresh;
 mod pools;
 mod protection;
 mod proxmox;

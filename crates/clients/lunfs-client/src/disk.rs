@@ -219,7 +219,7 @@ impl Disk {
     pub fn open(&self, flags: OFlags) -> Result<File> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match fs::openat(&*self.dir, &self.name, flags, Mode::empty()) {
-            // The state of the disk has refused it. NONBLOCK only guards against a FIFO.
+            // NONBLOCK only guards against a FIFO, but makes a daemon of 0.7.0 refuse with this.
             Err(Errno::NXIO) if self.entry().is_file() => Err(Errno::BUSY),
             opened => opened.map(File::from),
         };

@@ -17,6 +17,7 @@ use super::device::{FuseResult, Reply};
 use super::interrupts::{Caller, Effect, until_aborted};
 use super::nodes::ROOT_NODE;
 use super::page_cache::{HandleMode, IoMode};
+use super::pool_refresh::{is_refresh, stops_pool};
 use super::server::Server;
 use crate::fuse_wire::encode::{self, DirBuffer};
 use crate::fuse_wire::request::{Operation, Request, SetTime};
@@ -161,11 +162,27 @@ impl Context<'_> {
                 Duration::ZERO => Err(Errno::NOENT),
                 time => Ok(encode::no_entry(time)),
             },
-            Err(Errno::UCLEAN) => {
+            Err(error) if error == Errno::UCLEAN || stops_pool(recipient.thread, error) => {
                 Ok(encode::entry(&Box::pin(server.lookup_damaged(node, &name)).await?))
             }
             Err(error) => Err(error),
         }
+    }
+
+    async fn getattr(&self, handle: Option<u64>) -> FuseResult<Vec<u8>> {
+        let Context { server, node, recipient, .. } = *self;
+        let found = match node {
+            ROOT_NODE => server.getattr_of_root(recipient.thread).await,
+            _ => server.getattr(node, handle).await,
+        };
+        let entry = match found.map_err(|error| server.error_of(node, error)) {
+            // The kernel passes a handle before a read, which must not end at a made-up size.
+            Err(error) if handle.is_none() && stops_pool(recipient.thread, error) => {
+                server.getattr_damaged(node).ok_or(error)?
+            }
+            found => server.grant_attributes(found?, recipient),
+        };
+        Ok(encode::attributes(&entry))
     }
 
     async fn dispatch(&self, operation: Operation) -> FuseResult<Vec<u8>> {
@@ -173,13 +190,7 @@ impl Context<'_> {
         let empty = |()| Vec::new();
         match operation {
             Operation::Lookup { name } => self.lookup(name).await,
-            Operation::Getattr { handle } => {
-                let entry = match node {
-                    ROOT_NODE => server.getattr_of_root(self.recipient.thread).await?,
-                    _ => server.getattr(node, handle).await?,
-                };
-                Ok(encode::attributes(&server.grant_attributes(entry, self.recipient)))
-            }
+            Operation::Getattr { handle } => self.getattr(handle).await,
             Operation::Setattr { handle, mut set, atime, mtime } => {
                 (set.atime, set.mtime) = (atime.map(timestamp), mtime.map(timestamp));
                 let changed = Box::pin(server.setattr(node, handle, set, self.writer())).await;
@@ -209,6 +220,10 @@ impl Context<'_> {
                 server.set_xattr(node, name, value, mode, keeps_set_gid).await.map(empty)
             }
             Operation::Removexattr { name } => server.remove_xattr(node, name).await.map(empty),
+            Operation::Open { flags } if is_refresh(flags) => {
+                let opening = Box::pin(server.open_for_refresh(self.recipient.thread, node, flags));
+                opening.await.map(|(handle, mode)| encode::opened(handle, open_flags(mode)))
+            }
             Operation::Open { flags } => server
                 .open_as(self.recipient.thread, node, flags)
                 .await

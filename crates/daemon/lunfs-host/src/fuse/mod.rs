@@ -39,6 +39,7 @@ mod notify;
 mod open_file;
 mod page_cache;
 mod page_ranges;
+mod pool_refresh;
 mod revocation;
 mod server;
 mod threads;

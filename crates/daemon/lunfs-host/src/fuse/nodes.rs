@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use lunfs_core::{Access, FileId};
+use lunfs_core::{Access, FileId, FileKind};
 use lunfs_rules::vm_files::{self, IMAGE_BYTES_MIN};
 use rustix::io::Errno;
 
@@ -42,8 +42,8 @@ struct Node {
     /// Its attributes must not be cached. The kernel may still have an ACL of it, or it has had
     /// several links, which the kernel counts down by itself and possibly after a newer reply.
     is_uncacheable: bool,
-    /// Its last lookup has met corruption.
-    is_damaged: bool,
+    /// Its kind, if its last lookup has got made-up attributes.
+    damaged_kind: Option<FileKind>,
 }
 
 impl Node {
@@ -56,7 +56,7 @@ impl Node {
             is_disk: false,
             is_of_vm: false,
             is_uncacheable: false,
-            is_damaged: false,
+            damaged_kind: None,
         }
     }
 }
@@ -82,7 +82,8 @@ impl Nodes {
         let number = self.number(file);
         let node = self.known.entry(number).or_insert_with(|| Node::new(file));
         node.is_of_vm &= node.file == file;
-        (node.file, node.is_damaged) = (file, false);
+        node.file = file;
+        node.damaged_kind = None;
         node.lookups += 1;
         number
     }
@@ -115,13 +116,13 @@ impl Nodes {
         }
     }
 
-    pub fn is_damaged(&self, number: u64) -> bool {
-        self.known.get(&number).is_some_and(|node| node.is_damaged)
+    pub fn damaged_kind(&self, number: u64) -> Option<FileKind> {
+        self.known.get(&number)?.damaged_kind
     }
 
-    pub fn mark_damaged(&mut self, number: u64) {
+    pub fn mark_damaged(&mut self, number: u64, kind: FileKind) {
         if let Some(node) = self.known.get_mut(&number) {
-            node.is_damaged = true;
+            node.damaged_kind = Some(kind);
         }
     }
 

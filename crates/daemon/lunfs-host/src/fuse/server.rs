@@ -341,9 +341,7 @@ impl Server {
             && error.refusal.is_some()
         {
             self.volume.files.close(file, access);
-            // The refresh of a pool of libvirt opens each file with this flag. It skips one after
-            // ENXIO, and stops the pool after EBUSY. On FUSE it does so after EPERM too.
-            return Err(if flags & libc::O_NONBLOCK == 0 { Errno::BUSY } else { Errno::NXIO });
+            return Err(Errno::BUSY);
         }
         Ok(self.opened(file, node, access, flags, sharing))
     }
