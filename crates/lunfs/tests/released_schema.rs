@@ -1,13 +1,13 @@
-//! Today's commands offer all that `released_0.6.0.txt` lists. They are compared through `lunfs
+//! Today's commands offer all that `released_0.7.0.txt` lists. They are compared through `lunfs
 //! schema`, which `scripts/schema.rs` in turn compares with the real output of every command.
 
 use std::process::Command;
 
 use serde_json::Value;
 
-const RELEASED: &str = include_str!("released_0.6.0.txt");
+const RELEASED: &str = include_str!("released_0.7.0.txt");
 
-/// Other names of commands in 0.6.0.
+/// Other names of commands in 0.7.0.
 const ALIASES: &[(&str, &str)] = &[
     ("umount", "unmount"),
     ("disk adopt", "disk convert"),
@@ -36,6 +36,10 @@ const ALIASES: &[(&str, &str)] = &[
     ("pool ls", "pool list"),
     ("expect ls", "expect list"),
     ("expect rm", "expect remove"),
+    ("vm ls", "vm list"),
+    ("vm rm", "vm delete"),
+    ("vm snapshot ls", "vm snapshot list"),
+    ("vm snapshot rm", "vm snapshot delete"),
 ];
 
 fn output(command: &str, option: &str) -> String {

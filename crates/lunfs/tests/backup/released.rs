@@ -39,20 +39,29 @@ fn unpack_pool<'s>(site: &'s Site, version: &str) -> Mount<'s> {
 }
 
 #[test_needs(fuse, packers)]
+fn backups_streams_pools_anchored_disks_and_expectations_of_0_7_0_are_read_back() {
+    read_back_with_expectations("0.7.0", 1_799_443_369_153);
+}
+
+#[test_needs(fuse, packers)]
 fn backups_streams_pools_anchored_disks_and_expectations_of_0_6_0_are_read_back() {
+    read_back_with_expectations("0.6.0", 1_799_067_261_194);
+}
+
+fn read_back_with_expectations(version: &str, replicated_ms: u64) {
     let mut site = Site::new("released");
     site.variables.push(("RESTIC_PASSWORD", "golden"));
-    let _mount = unpack_pool(&site, "0.6.0");
+    let _mount = unpack_pool(&site, version);
 
     let listing = json(&site.fixture, &["expect", "list", "/mnt/golden"]);
-    let [backup, replica] = &listing["expected"].as_array().unwrap()[..] else {
+    let [backup, replica] = &listing["expected"].as_array().expect("a list")[..] else {
         panic!("{listing}");
     };
     assert_eq!(backup["kind"], "backup");
     assert_eq!(backup["name"], "/mnt/golden/d");
     assert_eq!(backup["age_max_ms"], 36 * 3_600_000);
     assert_eq!(replica["kind"], "replica");
-    assert_eq!(replica["last_good_ms"], 1_799_067_261_194_u64);
+    assert_eq!(replica["last_good_ms"], replicated_ms);
 
     assert_eq!(json(&site.fixture, &["disk", "info", "old/quorum"])["anchored"], true);
     // The mount cannot read an anchored disk.
