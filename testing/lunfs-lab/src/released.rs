@@ -25,7 +25,7 @@ pub const V0_5: Released =
     Released { version: "0.5.0", commit: "9f6b5406", programs: &["lunfs", "lunfs-backup"] };
 /// The last release, whose hosts share a volume with today's.
 pub const LAST: Released =
-    Released { version: "0.6.0", commit: "da0de352", programs: &["lunfs", "lunfs-backup"] };
+    Released { version: "0.7.0", commit: "b604ede6", programs: &["lunfs", "lunfs-backup"] };
 
 impl Released {
     /// Its checkout, after [`Released::build`].

@@ -253,7 +253,8 @@ impl Round {
             version.world.check().context(version.name)?;
         }
         replace_daemon(self.old, &new.world).context("the restart")?;
-        if !self.is_formatted_by_old {
+        // The last release has all features.
+        if *self.old != LAST {
             upgrade(&old, &new).context("the upgrade")?;
         }
         new.world.check()?;
