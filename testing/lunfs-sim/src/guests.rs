@@ -112,7 +112,7 @@ impl GuestOptions {
                 42..50 => Some(Aim::OverlappingWrites),
                 50..60 => Some(Aim::LateAnchoredWrite),
                 60..85 => Some(Aim::FlushLog),
-                94..100 => Some(Aim::Restart),
+                90..100 => Some(Aim::Restart),
                 _ => None,
             },
             anchors: false,

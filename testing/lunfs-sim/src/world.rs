@@ -160,6 +160,8 @@ pub struct World {
     pub guests: Guests,
     /// How busy workers are.
     pub pace: Cell<Pace>,
+    /// The file that each deleter has last deleted, with its model number, until it is gone.
+    pub deleted: RefCell<BTreeMap<usize, (u64, lunfs_core::FileId)>>,
     /// The kind of each worker.
     pub kinds: RefCell<Vec<Kind>>,
     /// The LUN may return corrupted metadata.
@@ -211,6 +213,7 @@ impl World {
             fixture: RefCell::default(),
             guests: Guests::default(),
             pace: Cell::new(Pace { think: 10_000_000, across: 40, names: NAMES_MAX }),
+            deleted: RefCell::default(),
             kinds: RefCell::default(),
             corrupts_reads: Cell::new(false),
             delays_until: Cell::new(0),

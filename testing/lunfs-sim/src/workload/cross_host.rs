@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use lunfs_core::{Access, Attr, DirEntry, FileId, FileKind, Kind, RenameMode, Result, SetAttr};
 
-use super::kinds;
 use super::naming::new;
 use super::{Next, Worker};
 use crate::model::content::{BLOCK, tagged_bytes};
@@ -165,11 +164,6 @@ impl Worker {
     }
 
     async fn read_shared(&self, number: u64, attr: &Attr) -> Next {
-        if self.kind() == kinds::Kind::Deleter
-            && let Err(next) = self.watch(number, attr.id).await
-        {
-            return next;
-        }
         if !attr.is_disk && self.rng.percent(30) {
             return self.keep_open(number, attr.id).await;
         }

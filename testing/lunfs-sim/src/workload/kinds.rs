@@ -32,10 +32,10 @@ pub(super) enum Action {
     RecycleNodes,
     CycleSnapshot,
     Leave,
-    /// Removes a name, and often unmounts while the file is being freed.
+    /// Deletes a file, and often unmounts while that is being freed.
     RemoveAndLeave,
-    /// Looks up a shared name, and reads its file.
-    LookUp,
+    /// Reads files that were just deleted, and a shared one.
+    StatDeleted,
     /// A random snapshot operation.
     Snapshots,
     /// Byte-range locking on a common file.
@@ -188,10 +188,10 @@ impl Kind {
                 (8, Action::Remove),
             ],
             Kind::Deleter => &[
-                (25, Action::Create),
-                (30, Action::Append),
+                (15, Action::Create),
+                (25, Action::Append),
                 (15, Action::RemoveAndLeave),
-                (30, Action::LookUp),
+                (45, Action::StatDeleted),
             ],
             Kind::Visitor => &[(3, Action::Leave), (57, Action::Data), (40, Action::Names)],
         }
@@ -227,7 +227,7 @@ impl Worker {
             Action::Create => self.create_if_room().await,
             Action::Remove => self.remove().await,
             Action::RemoveAndLeave => self.remove_and_leave().await,
-            Action::LookUp => self.lookup_shared().await,
+            Action::StatDeleted => self.stat_deleted().await,
             Action::Rename => self.rename().await,
             Action::Attributes => self.attributes().await,
             Action::List => self.list_directory().await,
