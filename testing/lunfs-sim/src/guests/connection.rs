@@ -332,7 +332,9 @@ impl<'a> Connection<'a> {
                 self.export.maybe_die_after_flush(self.vm).await;
             }
             if self.file.volume.inodes.flush_log_blocks_in_use() > 0 {
-                self.export.maybe_copy_lun();
+                if self.export.rng.percent(5) {
+                    self.export.copy_lun();
+                }
                 self.export.maybe_end_after_records(self.vm).await;
             }
         }

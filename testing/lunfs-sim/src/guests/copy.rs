@@ -63,10 +63,7 @@ impl Lun for Image {
 
 impl Export {
     /// Follows a flush with an open log. The copy may meet the guest's next requests in flight.
-    pub(super) fn maybe_copy_lun(&self) {
-        if !self.rng.percent(5) {
-            return;
-        }
+    pub(super) fn copy_lun(&self) {
         let world = Rc::clone(&self.world);
         let disk = Rc::clone(&self.disk);
         let capabilities = self.lun().capabilities();

@@ -78,7 +78,8 @@ impl Totals {
         if self.seeds >= SEEDS_FOR_ALL && is_whole {
             needed.extend(self.general_events());
         }
-        if self.seeds >= if guests { SEEDS_FOR_FLUSH_LOGS } else { SEEDS_FOR_ALL } && !joins {
+        let seeds_min = if guests { SEEDS_FOR_FLUSH_LOGS } else { SEEDS_FOR_ALL };
+        if self.seeds >= seeds_min && !joins {
             needed.extend(self.flush_log_events());
         }
         needed.into_iter().filter(|(_, number)| *number == 0).map(|(name, _)| name).collect()

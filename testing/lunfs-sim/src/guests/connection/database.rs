@@ -24,13 +24,31 @@ impl Connection<'_> {
     /// has a record before a commit, and none after it.
     async fn commit_transaction(&self) {
         let Export { world, disk, rng, options, .. } = self.export;
-        let len = if rng.percent(2) { BULK } else { rng.between(1, 10) * SECTOR as u64 };
+        let len = if rng.percent(4) { BULK } else { rng.between(1, 10) * SECTOR as u64 };
         let start = if disk.log_end.get() + len > DISK_SIZE { 0 } else { disk.log_end.get() };
         let pages = start - start % options.page..(start + len).next_multiple_of(options.page);
         let Some(busy) = self.export.occupy(&pages) else { return };
         disk.log_end.set(start + len);
         self.change(&pages, world.model.tick()).await;
         drop(busy);
-        self.flush().await;
+        if len == BULK && rng.percent(50) {
+            self.sync_on_mount().await;
+        } else {
+            self.flush().await;
+        }
+    }
+
+    /// Stands for a flush: no older record may then undo a write that has none (R52).
+    async fn sync_on_mount(&self) {
+        let Export { world, disk, rng, .. } = self.export;
+        let volume = &self.file.volume;
+        let tick = world.model.tick();
+        let syncing = if rng.percent(70) { volume.data.fsync(disk.id) } else { volume.sync() };
+        if self.export.attempt("a sync", syncing).await.is_some() {
+            disk.contents.flushed(self.vm.guest, tick);
+            if volume.inodes.flush_log_blocks_in_use() > 0 {
+                self.export.copy_lun();
+            }
+        }
     }
 }
