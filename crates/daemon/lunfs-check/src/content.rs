@@ -2,8 +2,9 @@
 //!
 //! Keys are known to be ascending (`tree`), so a duplicate name implies a wrong hash.
 
-use lunfs_format::{Acl, BLOCK, BlockNo, Damage, EXTENT_BLOCKS, EntryValue, MapEntry, RangeLock};
 use std::hash::Hasher;
+
+use lunfs_format::{Acl, BLOCK, BlockNo, Damage, EXTENT_BLOCKS, EntryValue, MapEntry, RangeLock};
 
 use super::rules;
 use super::tree::Entry;

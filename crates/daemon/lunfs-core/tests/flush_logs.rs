@@ -401,6 +401,29 @@ fn snapshots_clones_merges_and_other_hosts_get_all_recorded_writes() {
     });
 }
 
+/// The host that the guest had left still listed the top, and asked for its lock.
+#[test]
+fn the_log_of_a_guest_stays_open_after_its_migration() {
+    on_volume(64 * MIB, async |env, lun| {
+        on_two_hosts(env, async |a, b| {
+            let Guest { disk, export, .. } = Guest::start(env, lun, a).await;
+            export.exit(1).await;
+            drop(export);
+            sleep(env, 100).await;
+            b.inodes.limit_flush_logs(LIMITS);
+            let export = Export::new(b, &machine(2), disk, false).await;
+            assert!(export.admits(2).await);
+            for block in 0..100 {
+                export.write(block * B, &[1; B as usize]).await;
+                export.file.flush_for_client().await.expect("flush");
+                sleep(env, 100).await;
+            }
+            assert_eq!(b.counters().flush_logs_opened, 1);
+        })
+        .await;
+    });
+}
+
 #[test]
 fn a_log_is_given_back_when_it_is_idle_and_when_space_is_short() {
     with_guest(async |guest, _| {

@@ -125,10 +125,15 @@ impl FlushRecord {
     /// The same head, at which a replay ends without a look at later ones. It differs only in its
     /// first sector, so its write cannot tear.
     pub fn voided(self) -> FlushRecord {
-        if self.blocks == FLUSH_LOG_BLOCKS {
+        if self.is_void() {
             return self;
         }
         FlushRecord { blocks: FLUSH_LOG_BLOCKS, data_checksum: !self.data_checksum, ..self }
+    }
+
+    /// Whether it is such a head. Only a filler is as long, and that has no writes.
+    pub fn is_void(&self) -> bool {
+        self.blocks == FLUSH_LOG_BLOCKS && !self.writes.is_empty()
     }
 
     /// Decodes the head at `at`.

@@ -2,6 +2,9 @@
 //!
 //! Invariant: a top that loses its log, or a record of it, is reported as possibly outdated.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 use lunfs_core::journal::flush_log::{RecordedWrite, read_flush_log};
 use lunfs_core::{Error, Kind, Result};
 use lunfs_format::{BLOCK, BlockNo, EXTENT_BLOCKS, FlushRecord, Layer};
@@ -51,10 +54,10 @@ impl Model<'_> {
                 self.object(top).map.doubts.insert(WHOLE);
                 continue;
             }
-            for write in &found.writes {
-                if !found.gaps.contains(&write.record) && !self.can_replay(top, write).await? {
-                    found.gaps.push(write.record.clone());
-                }
+            // A record that is given up may have spared another one a read.
+            while let Some(record) = self.record_that_fails(top, &found.writes).await? {
+                found.writes.retain(|write| write.record != record);
+                found.gaps.push(record);
             }
             let blocks = self.objects[&top].flush_log_blocks().expect("it has a log");
             let overwritten = &self.source.evidence.overwritten;
@@ -74,17 +77,29 @@ impl Model<'_> {
         Ok(fillers)
     }
 
-    /// Whether the rest can be read of each block that a write covers in part.
-    async fn can_replay(&self, top: BlockNo, write: &RecordedWrite) -> Result<bool> {
-        let ends = [write.at, write.at + write.data.len() as u64];
-        for byte in ends.into_iter().filter(|byte| !byte.is_multiple_of(BLOCK as u64)) {
-            let Some(block) = self.block_behind(top, byte).await? else { continue };
-            self.media.blocks(block, 1).await?;
-            if self.source.evidence.is_unreadable(block, 1) {
-                return Ok(false);
+    /// A record that writes a part of a block whose rest is needed, and cannot be read.
+    async fn record_that_fails(
+        &self,
+        top: BlockNo,
+        writes: &[RecordedWrite],
+    ) -> Result<Option<Range<u64>>> {
+        let size = BLOCK as u64;
+        let mut known = BTreeSet::from_iter(writes.iter().flat_map(|write| {
+            write.at.div_ceil(size)..(write.at + write.data.len() as u64) / size
+        }));
+        for write in writes {
+            for byte in [write.at, write.at + write.data.len() as u64 - 1] {
+                if known.insert(byte / size)
+                    && let Some(block) = self.block_behind(top, byte).await?
+                {
+                    self.media.blocks(block, 1).await?;
+                    if self.source.evidence.is_unreadable(block, 1) {
+                        return Ok(Some(write.record.clone()));
+                    }
+                }
             }
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// The block from which a layer shows this byte, unless it shows a zero.

@@ -133,6 +133,9 @@ pub async fn read_flush_log(
             position += 1;
             continue;
         };
+        if head.is_void() {
+            break;
+        }
         let mut record = Record { head, data: None };
         let data = blocks.get(position + 1..record.used().end).await?;
         record.data = record.head.checked_data(data).map(Bytes::copy_from_slice);
@@ -304,6 +307,6 @@ mod tests {
         let first = head(LAYER, 995, 995);
         let void = encode(&first.clone().voided().voided());
         assert_eq!(void[512..], encode(&first)[512..]);
-        assert_eq!(scan(&[void, record(997, 997)].concat(), &[]), (vec![], vec![]));
+        assert_eq!(scan(&[void, record(997, 997)].concat(), &[996]), (vec![], vec![]));
     }
 }

@@ -90,14 +90,37 @@ fn an_unreadable_block_that_may_hold_a_record_fails_the_disk_until_it_is_given_u
     }
 }
 
+/// Makes the blocks of the snapshot around the start of its third extent unreadable.
+fn break_third_extent(remains: &Remains) {
+    let is_old = |at: &BlockNo| remains.lun.get(at.offset(), B as usize) == [OLD; B as usize];
+    let snapshot = Vec::from_iter((0..64 * MIB / B).map(BlockNo).filter(is_old));
+    remains.make_unreadable(snapshot[120..140].to_vec());
+}
+
+#[test]
+fn the_repair_keeps_a_write_into_a_block_that_another_record_replaces() {
+    let writes = [(2 * EXTENT, B, 1), (2 * EXTENT + 512, 512, 2)];
+    let work = async |guest: &Guest| {
+        for (at, len, byte) in writes {
+            guest.record(at, len, byte).await;
+        }
+    };
+    after_death(work, async |remains| {
+        remains.lun.lose_power();
+        remains.recover_host().await;
+        break_third_extent(remains);
+        let options = RepairOptions { give_up_unreadable: true, ..Default::default() };
+        let identity = lunfs_core::Identity::default();
+        let plan = lunfs_check::repair(&remains.env, &identity, options).await.expect("repair");
+        assert!(plan.patch.is_none(), "{plan:?}");
+    });
+}
+
 #[test]
 fn a_write_into_an_unreadable_block_of_the_snapshot_can_be_given_up() {
     with_abandoned_log(async |remains| {
         remains.recover_host().await;
-        let is_old = |at: &BlockNo| remains.lun.get(at.offset(), B as usize) == [OLD; B as usize];
-        let snapshot = Vec::from_iter((0..64 * MIB / B).map(BlockNo).filter(is_old));
-        // Around the start of its third extent.
-        remains.make_unreadable(snapshot[120..140].to_vec());
+        break_third_extent(remains);
         assert_failure_is_shown(remains, Kind::Io).await;
         assert_repair_keeps(remains, true, &[0, 1]).await;
     });

@@ -29,7 +29,7 @@ use crate::store::tree;
 use crate::types::FileId;
 use crate::vdisk::Disks;
 use crate::vdisk::family::Family;
-use crate::vdisk::family::peek::Ask;
+use crate::vdisk::family::peek::{Ask, Peeked};
 
 /// Interval between scans of a disk: a minimum, and a time per layer that keeps the load at about
 /// one read a second.
@@ -121,16 +121,17 @@ impl Disks {
     /// Merges a disk above a listed layer. Returns the delay until the next scan, or `None` to
     /// unlist the layer.
     async fn merge_above(&self, layer: FileId) -> Result<Option<Duration>> {
+        // A top may be that of another host's guest, which a request for its lock would pause.
+        match self.peek(layer, Ask::Never).await {
+            Ok(top) if !top.inode.layer.frozen => return self.replay_listed(layer, top).await,
+            Err(e) if e.kind != Kind::Stale => return Err(e),
+            Ok(_) | Err(_) => {}
+        }
         let mut family = Family::default();
         let peeked = match self.peek(layer, Ask::UnlessRunning).await {
             Err(e) if e.kind == Kind::Stale => return Ok(None),
-            peeked => peeked?,
+            peeked => peeked?.inode.layer,
         };
-        let is_abandoned = peeked.is_current && self.inodes.own_flush_log(layer).is_none();
-        let peeked = peeked.inode.layer;
-        if let (Some(_), Some(disk), true) = (peeked.flush_log, peeked.disk, is_abandoned) {
-            return self.replay_listed(layer, disk.into()).await;
-        }
         if peeked.names > 0 || peeked.children == 0 {
             return Ok(None);
         }
@@ -147,7 +148,17 @@ impl Disks {
     }
 
     /// Replays the flush log of a listed top. Returns the delay until the next attempt.
-    async fn replay_listed(&self, top: FileId, disk: FileId) -> Result<Option<Duration>> {
+    async fn replay_listed(&self, top: FileId, peeked: Peeked) -> Result<Option<Duration>> {
+        let layer = peeked.inode.layer;
+        let (Some(_), Some(disk)) = (layer.flush_log, layer.disk.map(FileId::from)) else {
+            return Ok(None);
+        };
+        match self.peek(disk, Ask::Never).await {
+            Err(e) if e.kind == Kind::Stale => return Ok(None),
+            // Its user has replayed the log, and may have opened another.
+            Ok(disk) if self.is_used_elsewhere(&disk.inode) => return Ok(None),
+            peeked => drop(peeked?),
+        }
         // First: if a write of the replay ends this host, the next one must not repeat it unasked.
         // After a crash in between, the disk's next use replays the log.
         self.unlist_layer(top).await?;
