@@ -1,4 +1,4 @@
-//! A file that cannot be read stops no directory pool of libvirt, and stays an error for all others.
+//! A file that cannot be read stops no pool of libvirt, and stays an error for all others.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
@@ -18,7 +18,8 @@ const REFRESH: &str = r#"
 use Fcntl;
 for my $path (glob("a/*")) {
     lstat($path) or die "lstat $path: $!";
-    sysopen(my $file, $path, O_RDONLY | O_NONBLOCK | O_NOCTTY) or $!{ENXIO} ? next : die "open $path: $!";
+    sysopen(my $file, $path, O_RDONLY | O_NONBLOCK | O_NOCTTY)
+        or $!{ENXIO} ? next : die "open $path: $!";
     stat($file) && defined(sysread($file, my $header, 0x8200)) or die "read $path: $!";
     print "$path\n";
 }"#;

@@ -29,12 +29,6 @@ async fn wait_until_freed(env: &Env, host: &Volume, before: u64) {
     .await;
 }
 
-fn is_freed(lun: &MemoryLun, host: &Volume, file: FileId) -> bool {
-    let at = file.addr.plus(1);
-    let inode = Inode::decode(&lun.get(at.offset(), BLOCK), host.superblock().volume, at);
-    inode.is_ok_and(|inode| inode.kind == lunfs_format::FileKind::Deleted)
-}
-
 /// Writes, appends, syncs, reads and stats an open deleted file.
 async fn exercise(host: &Volume, file: FileId, salt: u8) {
     let bytes = pattern(MIB, salt);
@@ -166,7 +160,7 @@ fn an_open_deleted_file_is_freed_when_its_opener_dies() {
 
 #[test]
 fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
-    on_shared_volume(512 << 20, async |env, _, a, b| {
+    on_shared_volume(512 << 20, async |env, lun, a, b| {
         let d = disk(a, "d", 8 << 20).await;
         a.data.write(d, 0, pattern(MIB, 1)).await.expect("write");
         a.disks.snapshot(d, b"s").await.expect("snapshot");
@@ -179,7 +173,7 @@ fn a_disk_with_snapshots_stays_while_another_host_has_it_open() {
         assert!(b.data.read(d, 0, MIB).await.expect("is open") == pattern(MIB, 1));
         b.files.close(d, Access::Read);
         sleep(env, 60_000).await;
-        assert_eq!(b.files.getattr(d).await.expect_err("is freed").kind, Kind::Stale);
+        assert!(is_freed(lun, b, d));
     });
 }
 

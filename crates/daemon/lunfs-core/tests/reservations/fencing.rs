@@ -418,7 +418,7 @@ fn a_deleted_file_stays_while_it_is_open_on_another_machine() {
         assert_eq!(b.data.read(id, 0, 8192).await.expect("still open"), [1; 8192]);
         b.files.close(id, Access::Read);
         san.sleep(10_000).await;
-        assert!(a.files.getattr(id).await.is_err(), "freed after the last close");
+        assert!(is_freed(&san.lun, &a, id), "freed after the last close");
     });
 }
 
@@ -434,7 +434,7 @@ fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_da
             }
             host.dirs.unlink(host.root(), b"f").await.expect("unlink");
             let freed = async {
-                while host.files.getattr(id).await.is_ok() {
+                while !is_freed(&san.lun, &host, id) {
                     san.sleep(100).await;
                 }
             };
@@ -476,7 +476,7 @@ fn without_a_user_a_guest_resumes_only_if_other_writers_would_show_or_are_expect
 }
 
 /// An offline command erases the `run` of the hosts that it marks dead, and their version with it.
-/// Until the takeover they passed for hosts before 0.5.0, and the guest of a plain file was refused.
+/// Until the takeover they passed for hosts before 0.5.0, and a plain file's guest was refused.
 #[test]
 fn a_guest_resumes_beside_the_slot_of_a_recent_host_that_was_marked_dead() {
     for (progress, resumes) in [(Heartbeat::FIRST_PROGRESS, true), (0, true), (1, false)] {

@@ -22,7 +22,7 @@ use process::Process;
 
 use crate::membership::fixture::with_slots;
 pub use crate::membership::fixture::{Rig, assert_outcome, claim_by, logged};
-pub use crate::support::{Access, Fault, Op, check_clean, fence_reason, file, sleep};
+pub use crate::support::{Access, Fault, Op, check_clean, fence_reason, file, is_freed, sleep};
 
 type Result<T, E = lunfs_core::Error> = std::result::Result<T, E>;
 

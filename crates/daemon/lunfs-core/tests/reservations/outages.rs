@@ -298,7 +298,7 @@ fn freeing_gives_way_when_the_lun_gets_slow() {
             host.dirs.unlink(host.root(), b"f").await.expect("unlink");
             san.sleep(60_000).await;
             assert_eq!(host.counters().background_yields > 0, gives_way);
-            assert_eq!(host.files.getattr(id).await.err().map(|e| e.kind), Some(Kind::Stale));
+            assert!(is_freed(&san.lun, &host, id));
         });
     }
 }

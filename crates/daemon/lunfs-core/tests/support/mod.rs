@@ -346,6 +346,13 @@ pub async fn recover_and_check(env: &Env, dead: &[&Volume], verify: impl AsyncFn
     check_clean(env).await;
 }
 
+/// Whether the inode of a file is marked deleted. Readers find it gone long before that.
+pub fn is_freed(lun: &MemoryLun, host: &Volume, file: FileId) -> bool {
+    let at = file.addr.plus(1);
+    let inode = Inode::decode(&lun.get(at.offset(), BLOCK), host.superblock().volume, at);
+    inode.is_ok_and(|inode| inode.kind == lunfs_format::FileKind::Deleted)
+}
+
 /// Replaces the LUN's rules: every write of a journal record hangs.
 pub fn hang_records(lun: &MemoryLun) {
     lun.set_rule(|request| request.writes(kind::JOURNAL_RECORD).then_some(Fault::Hang));
