@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 
-use lunfs_format::{BlockNo, Lock, Lvb, SlotNo};
+use lunfs_format::{BlockNo, Lock, LockObject, Lvb, SlotNo};
 
 use crate::chain::Replayer;
 use crate::chain::effect::{Effect, Listings};
@@ -45,7 +45,13 @@ impl LockCallbacks for Volume {
         let lvb_is_valid = before.holder.is_none_or(|holder| holder == self.members.me());
         self.inodes.note_lock(file, before, lvb_is_valid);
         self.files.spawn_look_for_successor(file);
-        Box::pin(self.store.load_protected(entry, lock, block))
+        Box::pin(async move {
+            self.store.load_protected(entry, lock, block).await?;
+            if entry.object == LockObject::Inode {
+                self.chains.spawn_replay(&self.store.cached_inode_ref(entry.addr).layer);
+            }
+            Ok(())
+        })
     }
 
     fn has_pages(&self, entry: &Entry) -> bool {

@@ -116,7 +116,6 @@ impl Remains {
         recover_and_check(&self.env, &[&self.host], verify).await;
     }
 
-    /// A host that replays no log in the background.
     async fn mount_read_only(&self) -> Rc<Volume> {
         let name = "reader".into();
         let machines = lunfs_core::Machines::Several;
@@ -128,9 +127,16 @@ impl Remains {
     /// Recovers the dead host, and leaves its log alone.
     async fn recover_host(&self) {
         self.env.fence.release_liveness_lock(self.host.slot());
-        let host = self.mount_read_only().await;
+        let host = mount(&self.env, "recoverer").await;
+        let top = self.records().last().expect("a record").1.layer.addr.offset();
+        let recoverer = Rc::clone(&host);
+        self.lun.set_rule(move |request| {
+            let is_recovered = recoverer.counters().takeovers > 0;
+            (is_recovered && request.op == Op::Read && request.covers(top)).then_some(Fault::Fail)
+        });
         let takeover = within(&self.env, 600_000, wait_for_takeovers(&self.env, &host, 1));
         then_unmount(&host, takeover).await;
+        self.lun.clear_rules();
         self.env.fence.release_liveness_lock(host.slot());
         check_clean(&self.env).await;
     }

@@ -146,21 +146,23 @@ impl Damage {
             (None, "volume") => "the volume's own metadata",
             (None, _) => "a file whose name was not found",
         };
-        let block = self.block;
         match self.part.as_str() {
-            Damage::FLUSH_LOG => {
-                format!("{subject} is unusable: its flush log at block {block} cannot be replayed")
-            }
+            Damage::FLUSH_LOG => format!("{subject} is unusable: its flush log cannot be replayed"),
             Damage::FLUSH_LOG_SPACE => {
                 format!("{subject} is unusable until its flush log has space for its last writes")
             }
-            part => format!("{subject} is damaged ({part} in block {block})"),
+            part => format!("{subject} is damaged ({part} in block {})", self.block),
         }
     }
 
     /// What to do about it.
     pub fn advice(&self) -> &'static str {
         match self.owner.as_str() {
+            _ if self.part == Damage::FLUSH_LOG => {
+                "if the storage fails reads, the disk returns whole once it has recovered. If \
+                 `lunfs check` finds a damaged record, unmount everywhere and run `lunfs check \
+                 --repair`, which keeps the other writes; or roll the disk back"
+            }
             _ if self.part == Damage::FLUSH_LOG_SPACE => {
                 "grow the volume, or delete other files than its snapshots; nothing is lost"
             }

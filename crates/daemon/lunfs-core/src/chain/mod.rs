@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use futures_util::future::join_all;
-use lunfs_format::{Access, BlockNo, Content, FileKind, Inode, LayerRef, Superblock, Tree};
+use lunfs_format::{Access, BlockNo, Content, FileKind, Inode, Layer, LayerRef, Superblock, Tree};
 
 use self::absent::Absences;
 use self::effect::{Effect, Listings};
@@ -231,6 +231,16 @@ impl Chains {
             }
             return Ok((guards, tops));
         }
+    }
+
+    /// Follows the acquisition of a layer's lock: replays its flush log soon, if it has one. The
+    /// checker takes the log of a live holder for open, unless a failed replay has listed it.
+    pub(crate) fn spawn_replay(&self, layer: &Layer) {
+        let (Some(_), Some(disk), 1..) = (layer.flush_log, layer.disk, layer.names) else { return };
+        self.lifecycle.spawn(&self.weak, move |chains| async move {
+            // The disk's next use gets the same error.
+            let _ = chains.lock_disk(disk.into()).await;
+        });
     }
 
     async fn tops_of(&self, disks: &[FileId]) -> Result<Vec<FileId>> {

@@ -51,6 +51,10 @@ impl Files {
     /// Changes the list in one transaction. The caller holds no guard.
     pub(crate) async fn change_damage_list(&self, changes: &[Change]) -> Result<()> {
         self.options.ensure_writable()?;
+        self.store_damage_list(changes).await
+    }
+
+    async fn store_damage_list(&self, changes: &[Change]) -> Result<()> {
         let root = FileId::root(&self.sb);
         let guard = self.locks.acquire(root).await?;
         self.inodes.write_back(&guard).await?;
@@ -86,7 +90,8 @@ impl Files {
             let mut tx = self.store.begin(4, Purpose::Metadata).await?;
             tx.list_orphan(Orphan::Layer(log.object.into()));
             tx.finish().await?;
-            self.change_damage_list(&[Change::Add(log)]).await?;
+            // Also on a read-only mount, which would hide the log from the checker by its lock.
+            self.store_damage_list(&[Change::Add(log)]).await?;
             self.publish_damage_list().await
         };
         match record.await {

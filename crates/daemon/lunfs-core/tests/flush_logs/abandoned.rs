@@ -11,10 +11,15 @@ fn each_first_use_of_the_disk_replays_its_log() {
         with_abandoned_log(async |remains| {
             let verify = async |host: &Volume| {
                 let disk = remains.disk;
-                // Both locks are held, as after a listing.
+                // Both locks are held, as after a listing, and the replay behind that has failed.
+                let (_, log) = remains.log();
+                remains.make_unreadable(vec![log.block_at(log.start)]);
                 for _ in 0..8 {
                     host.files.getattr(disk).await.expect("getattr");
                 }
+                sleep(&remains.env, 1000).await;
+                remains.lun.clear_rules();
+                assert_eq!(host.counters().flush_log_writes_replayed, 0);
                 let before = host.files.getattr(disk).await.expect("getattr");
                 match number {
                     0 => assert_eq!(host.data.read(disk, 0, 1).await, Ok(vec![1])),
@@ -107,9 +112,15 @@ fn a_disk_whose_only_changes_are_in_its_log_is_not_archived() {
 #[test]
 fn a_read_only_mount_replays_it_too() {
     with_abandoned_log(async |remains| {
-        remains.recover_host().await;
+        remains.env.fence.release_liveness_lock(remains.host.slot());
         let host = remains.mount_read_only().await;
-        then_unmount(&host, remains.assert_disk(&host, &WRITES)).await;
+        let verify = async {
+            wait_for_takeovers(&remains.env, &host, 1).await;
+            sleep(&remains.env, 500).await;
+            assert_eq!(host.counters().flush_log_writes_replayed, 3);
+            remains.assert_disk(&host, &WRITES).await;
+        };
+        then_unmount(&host, Box::pin(verify)).await;
     });
 }
 

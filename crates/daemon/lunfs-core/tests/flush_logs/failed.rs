@@ -143,3 +143,55 @@ fn a_log_that_becomes_readable_is_replayed_and_no_longer_shown() {
         then_unmount(&host, Box::pin(verify)).await;
     });
 }
+
+/// A host that had only looked at the disk held the lock of its top, so the check skipped the log.
+/// A read-only host did not list its failure.
+#[test]
+fn the_check_finds_a_damaged_log_whichever_host_has_looked_at_its_disk() {
+    for is_read_only in [false, true] {
+        with_abandoned_log(async |remains| {
+            remains.recover_host().await;
+            remains.flip(remains.records()[1].0);
+            let host = match is_read_only {
+                true => remains.mount_read_only().await,
+                false => mount(&remains.env, "b").await,
+            };
+            let look = async {
+                for _ in 0..8 {
+                    host.files.getattr(remains.disk).await.expect("getattr");
+                }
+                sleep(&remains.env, 100).await;
+                let options = Options { offline: false, progress: None };
+                let report = lunfs_check::check(&*remains.env.lun, &options).await.expect("check");
+                assert!(report.errors().any(|it| it.what.contains("flush log")), "{is_read_only}");
+            };
+            then_unmount(&host, Box::pin(look)).await;
+        });
+    }
+}
+
+/// For a minute, `status` advised to repair or delete the healthy disk that had taken the name.
+#[test]
+fn a_failure_is_no_longer_shown_after_a_rollback_or_a_deletion() {
+    for is_deleted in [true, false] {
+        with_abandoned_log(async |remains| {
+            remains.recover_host().await;
+            remains.flip(remains.records()[1].0);
+            let host = mount(&remains.env, "b").await;
+            let monitor = DamageMonitor::new(&host);
+            let cure = async {
+                host.data.read(remains.disk, 0, 1).await.expect_err("damage");
+                assert_eq!(shown(&monitor).await.len(), 1);
+                if is_deleted {
+                    host.dirs.delete_disk(host.root(), b"d", false).await.expect("delete");
+                } else {
+                    host.disks.rollback(remains.disk, b"s").await.expect("rollback");
+                }
+                sleep(&remains.env, 5000).await;
+                monitor.review().await;
+                assert!(monitor.list().is_empty(), "{is_deleted}");
+            };
+            then_unmount(&host, Box::pin(cure)).await;
+        });
+    }
+}

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lunfs_format::{
-    BLOCK, BlockNo, Content, Damage, FileKind, Group, Inode, Lock, LockMode, LockObject, Node,
-    Part, SECTOR, Tree,
+    BLOCK, BlockNo, Content, Damage, FileKind, Group, Inode, Layer, Lock, LockMode, LockObject,
+    Node, Part, SECTOR, Tree,
 };
 
 use crate::error::{Kind, Result};
@@ -91,11 +91,16 @@ impl Files {
 
     /// Whether listed damage has ended. Takes no lock.
     pub(crate) async fn has_healed(&self, damage: Damage) -> Result<bool> {
-        if self.read_suspect(damage).await? != Reading::Sound {
+        // A flush log ends with its top. Other damage may be the reason why an object seems gone.
+        let is_well = async || -> Result<bool> {
+            let reading = self.read_suspect(damage).await?;
+            Ok(reading == Reading::Sound || reading == Reading::Gone && damage.part.is_flush_log())
+        };
+        if !is_well().await? {
             return Ok(false);
         }
         self.device.sleep(PAUSE).await;
-        Ok(self.read_suspect(damage).await? == Reading::Sound)
+        is_well().await
     }
 
     /// Takes the lock of an inode from its holder, whose writes are then complete.
@@ -194,7 +199,8 @@ impl Files {
     ) -> Result<Reading> {
         let (lock, at) = (suspect.object.addr, suspect.block);
         if suspect.part.is_flush_log() {
-            let stays = inode.layer.flush_log.is_some_and(|log| log.block_at(log.start) == at);
+            let Layer { flush_log, names, .. } = inode.layer;
+            let stays = names > 0 && flush_log.is_some_and(|log| log.block_at(log.start) == at);
             return Ok(if stays { Reading::Invalid(suspect, Vec::new()) } else { Reading::Sound });
         }
         let is_sound = suspect.part != Part::Node

@@ -70,11 +70,12 @@ impl Disks {
         drop(self.merge_disk(disk, Cause::Requested, report).await);
     }
 
-    /// Starts the merges that are due, unless one is running.
+    /// Starts the merges and replays that are due, unless one is running. A read-only mount only
+    /// replays.
     pub(crate) fn merge_if_due(&self) {
         let is_due = self.store.may_have_orphans()
             || !self.chains.merge_schedule.borrow().disks_due(self.device.now()).is_empty();
-        if is_due && !self.options.read_only && self.merging.try_lock().is_ok() {
+        if is_due && self.merging.try_lock().is_ok() {
             self.lifecycle.spawn(&self.weak, |disks| async move {
                 if let Err(e) = disks.merge_due().await
                     && e.kind != Kind::Stopped
@@ -111,6 +112,9 @@ impl Disks {
                 None => self.unlist_layer(layer).await?,
             }
         }
+        if self.options.read_only {
+            return Ok(());
+        }
         let due = self.chains.merge_schedule.borrow().disks_due(self.device.now());
         for disk in due {
             self.merge_and_reschedule(disk, Cause::Periodic).await?;
@@ -126,6 +130,9 @@ impl Disks {
             Ok(top) if !top.inode.layer.frozen => return self.replay_listed(layer, top).await,
             Err(e) if e.kind != Kind::Stale => return Err(e),
             Ok(_) | Err(_) => {}
+        }
+        if self.options.read_only {
+            return Ok(Some(SCAN_INTERVAL_LONG));
         }
         let mut family = Family::default();
         let peeked = match self.peek(layer, Ask::UnlessRunning).await {
