@@ -17,10 +17,19 @@ use crate::lines::{View, ok, refused};
 const FILES: u32 = 32;
 
 /// Stands in for the holder of 0.6.0: attaches a device to its argument, prints that, and stays.
-const HOLDER: &str = "import fcntl, os, sys, time
-number = fcntl.ioctl(os.open('/dev/loop-control', os.O_RDWR), 0x4c82)
-with open(f'/dev/loop{number}') as device, open(sys.argv[1], 'r+') as export:
-    fcntl.ioctl(device, 0x4c00, export.fileno())
+const HOLDER: &str = "import errno, fcntl, os, sys, time
+for _ in range(100):
+    number = fcntl.ioctl(os.open('/dev/loop-control', os.O_RDWR), 0x4c82)
+    with open(f'/dev/loop{number}') as device, open(sys.argv[1], 'r+') as export:
+        try:
+            fcntl.ioctl(device, 0x4c00, export.fileno())
+            break
+        except OSError as error:
+            # Another test has taken the device.
+            if error.errno != errno.EBUSY:
+                raise
+else:
+    sys.exit('no loop device stays free')
 print(os.getpid(), device.name, flush=True)
 os.close(1)
 time.sleep(600)";
@@ -179,8 +188,9 @@ fn a_device_with_a_holder_goes_on_and_is_reported_without_it() {
     let _a = fixture.mount("a");
     fs::write(fixture.0.join("holder.py"), HOLDER).unwrap();
     let export = ok(&fixture, "lunfs disk create a/d --size 8M >/dev/null; lunfs attach a/d");
-    let printed = ok(&fixture, &format!("setsid -f python3 holder.py {export} 2>/dev/null"));
-    let (holder, device) = printed.split_once(' ').unwrap();
+    let printed = ok(&fixture, &format!("setsid -f python3 holder.py {export} 2>errors"));
+    let errors = || fs::read_to_string(fixture.0.join("errors")).unwrap();
+    let (holder, device) = printed.split_once(' ').unwrap_or_else(|| panic!("{}", errors()));
     ok(&fixture, "lunfs restart a");
     assert_eq!(ok(&fixture, "lunfs attach a/d --loop --read-only"), device);
     let is_reported = || problems(&fixture, "a").contains(&"export_client_gone".into());
