@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use lunfs_format::Locking;
+use lunfs_format::{INTENT_COPIES, IntentRecord, Locking, Position, SECTOR};
 use lunfs_sim::lun::array::Aborts;
 use lunfs_sim::lun::faults::{MILLISECOND, SECOND};
 use lunfs_sim::script::{Host, Sim};
@@ -108,5 +108,42 @@ fn an_inherited_fence_preempts_a_paused_host_which_then_continues() {
     assert_eq!(sim.read(paused, file, 0..8192), [1; 8192]);
     sim.write(paused, file, 0, &[2; 8192]);
     assert_eq!(sim.read(heir, file, 0..8192), [2; 8192]);
+    sim.check();
+}
+
+/// Whether the intent record of a host names this sector.
+fn has_announced(sim: &Sim, host: Host, sector: u64) -> bool {
+    let volume = sim.volume(host);
+    let position = Position::of(volume.key().expect("it is registered"));
+    let superblock = volume.superblock();
+    (0..INTENT_COPIES).any(|copy| {
+        let bytes = sim.world.lun.peek(position.offset(copy, superblock.logical_block), SECTOR);
+        let record = IntentRecord::decode(&bytes, superblock.volume, position, copy);
+        record.is_ok_and(|record| record.sectors.contains(&sector))
+    })
+}
+
+/// The record of a dead claimer blocks the heartbeats of its victim, which so cannot show a fence
+/// that it is alive. The checkers took it for healthy, and the loss of its key for a fault.
+#[test]
+fn a_host_behind_the_record_of_a_dead_claimer_loses_its_key_and_no_data() {
+    let name = "a_host_behind_the_record_of_a_dead_claimer_loses_its_key_and_no_data";
+    let sim = Sim::on_array(name, 1, Locking::Intents, Aborts::Never);
+    // The higher position withdraws its record, which then is no reason for a preemption.
+    let [claimer, survivor, blocked] = sim.hosts();
+    let file = sim.create(blocked, "disk");
+    sim.write(blocked, file, 0, &[1; 8192]);
+    sim.sync(blocked, file);
+    sim.run_for(15 * SECOND);
+    let volume = sim.volume(blocked);
+    let key = volume.key().expect("it is registered");
+    let slot = volume.superblock().geometry().slot_offset(volume.slot());
+    sim.start(claimer, async |volume| volume.fence_host("host2").await);
+    sim.run_until(|sim| has_announced(sim, claimer, slot));
+    sim.crash(claimer);
+
+    sim.run_until(|sim| !sim.world.lun.reservation_status().keys.contains(&key));
+    sim.run_for(150 * SECOND);
+    assert_eq!(sim.read(survivor, file, 0..8192), [1; 8192]);
     sim.check();
 }

@@ -413,7 +413,9 @@ impl Fencing {
         let is_known = world.executor.now() > it.joined_at + ESTABLISHED;
         let is_current = world.checkers.has_slot(by) && is_healthy(world, by, it.joined_at);
         // The fence of another host spares only those that show that they are alive.
-        let is_spared = !self.is_fencing(world) || is_healthy(world, victim, it.joined_at);
+        let can_show =
+            is_healthy(world, victim, it.joined_at) && !it.is_blocked_by_claim(world, by);
+        let is_spared = !self.is_fencing(world) || can_show;
         let recently = world.executor.now().saturating_sub(ESTABLISHED);
         let may_block =
             world.checkers.intents.is_busy(victim) || world.lun.is_troubled(victim, recently);
