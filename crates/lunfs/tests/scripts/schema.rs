@@ -471,7 +471,8 @@ fn run_ha_commands(all: &mut Comparison<'_>) {
     ]);
     // On a volume without workloads, the daemon keeps the last report of an agent that is killed.
     wait_until("the agent has reported the removal", || {
-        !lunfs_harness::problems(all.fixture, "a").iter().any(|code| code.starts_with("ha_"))
+        !crate::lines::ok(all.fixture, "lunfs metrics").contains("lunfs_ha_workload_info{")
+            && !lunfs_harness::problems(all.fixture, "a").iter().any(|code| code.starts_with("ha_"))
     });
 }
 
