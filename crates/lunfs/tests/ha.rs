@@ -172,21 +172,15 @@ fn libvirt_starts_a_domain_only_with_its_lock_and_a_destination_joins_that() {
     let hook = |operation| format!("echo '{xml}' | lunfs libvirt-hook vm {operation} begin -");
     let holders = || ok(&fixture, "lunfs locks a | grep -c '^ha:vm .* held' || :");
     refused(&fixture, &hook("prepare"), "lunfs ha start vm");
-    // A slow machine may take longer between two hooks than libvirt does.
-    let incoming = |fixture: &Fixture, is_done: &dyn Fn(&str) -> bool| {
-        wait_until("a migration", || {
-            let line = format!("{}; {} 2>&1 || :", hook("migrate"), hook("prepare"));
-            is_done(&ok(fixture, &line))
-        });
-    };
-    incoming(&fixture, &|said| said.contains("its source does not hold its lock"));
+    let incoming = format!("{} | lunfs libvirt-hook vm prepare begin -", hook("migrate"));
+    refused(&fixture, &incoming, "its source does not hold its lock");
     ok(&fixture, &format!("lunfs ha start --volume a --no-wait vm; {}", hook("prepare")));
     assert_eq!(holders(), "1");
 
     // From here on, this machine plays the other host.
     ok(&fixture, "printf %s $PWD/b >/var/lib/lunfs/ha/vm");
     refused(&fixture, &hook("prepare"), "runs already: process");
-    incoming(&fixture, &str::is_empty);
+    assert_eq!(ok(&fixture, &incoming), "");
     assert_eq!(holders(), "2");
     ok(&fixture, &hook("release"));
     ok(&fixture, &format!("printf %s $PWD/a >/var/lib/lunfs/ha/vm; {}", hook("release")));

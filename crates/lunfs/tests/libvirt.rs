@@ -14,11 +14,12 @@ use crate::lines::{ok, refused};
 const HOOK: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/etc/libvirt/hooks/qemu.d/lunfs");
 
-/// The line that calls the hook for `domain.xml`.
+/// The line that calls the hook for `domain.xml`. What `migrate` prints goes to `incoming.xml`.
 pub fn hook(operation: &str) -> String {
     let dir = program().with_file_name("");
+    let output = if operation == "migrate" { ">incoming.xml" } else { "" };
     format!(
-        "umask 077; PATH='{}':$PATH '{HOOK}' -vm {operation} begin - <domain.xml",
+        "umask 077; PATH='{}':$PATH '{HOOK}' -vm {operation} begin - {output} <domain.xml",
         dir.display()
     )
 }

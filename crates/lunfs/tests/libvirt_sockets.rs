@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use lunfs_harness::guest::{FLUSH, Guest, READ, WRITE, kill_daemon, listed, memory};
@@ -14,6 +16,7 @@ use crate::libvirt::hook;
 use crate::lines::{ok, refused, run};
 
 const SWITCH: &str = "lunfs libvirt-xml --attachment vhost-user-blk <old.xml >domain.xml";
+const PID_FILE: &str = "/run/libvirt/qemu/-vm.pid";
 const SIZE_MAX: u64 = 1 << 1;
 
 /// Writes `old.xml` for a disk, and returns the socket that the disk would get.
@@ -25,7 +28,14 @@ fn define(fixture: &Fixture, disk: &str) -> PathBuf {
         path.display()
     );
     fs::write(fixture.0.join("old.xml"), xml).unwrap();
+    set_qemu(std::process::id());
     format!("/run/lunfs-vhost{}", path.display()).into()
+}
+
+/// Notes the process of the domain, as libvirt does.
+fn set_qemu(pid: u32) {
+    fs::create_dir_all("/run/libvirt/qemu").unwrap();
+    fs::write(PID_FILE, pid.to_string()).unwrap();
 }
 
 /// Starts a domain on the disk `a/d`, whose guest writes a sector and does not flush it.
@@ -96,8 +106,52 @@ fn a_second_start_is_refused_on_any_host_and_a_migration_is_not() {
     ok(&fixture, SWITCH);
     refused(&fixture, &hook("prepare"), r#"host "a""#);
     assert!(!socket.exists());
-    ok(&fixture, &format!("{}; {}", hook("migrate"), hook("prepare")));
+    // A migration that fails between the two calls leaves its note, and a start follows.
+    ok(&fixture, &format!("{}; {}", hook("migrate"), hook("release")));
+    refused(&fixture, &hook("prepare"), r#"host "a""#);
+    // The hooks of a site may take any time.
+    ok(&fixture, &format!("{}; touch -d '1 day ago' /run/lunfs/incoming/*", hook("migrate")));
+    ok(&fixture, &format!("mv incoming.xml domain.xml; {}", hook("prepare")));
     assert!(socket.exists());
+    // The domain keeps the token of that migration.
+    ok(&fixture, &hook("release"));
+    refused(&fixture, &hook("prepare"), r#"host "a""#);
+}
+
+/// All QEMUs of a machine have one user, so one that its guest has taken over could connect.
+#[test_needs(fuse)]
+fn a_socket_admits_only_the_process_of_its_domain() {
+    let fixture = Fixture::new("socket-peer");
+    let _a = fixture.mount("a");
+    let socket = define(&fixture, "a/d");
+    ok(&fixture, &format!("lunfs disk create a/d --size 1M; {SWITCH}; {}", hook("prepare")));
+    let is_answered = || {
+        let mut stream = UnixStream::connect(&socket).unwrap();
+        let get_features = [1_u32, 1, 0].map(u32::to_le_bytes).concat();
+        stream.write_all(&get_features).and_then(|()| stream.read_exact(&mut [0])).is_ok()
+    };
+    fs::remove_file(PID_FILE).unwrap();
+    assert!(!is_answered());
+    set_qemu(1);
+    assert!(!is_answered());
+    ok(&fixture, "lunfs restart a");
+    assert!(!is_answered());
+    set_qemu(std::process::id());
+    assert!(is_answered());
+}
+
+#[test_needs(fuse)]
+fn no_core_dump_has_the_memory_of_a_guest() {
+    let fixture = Fixture::new("socket-core");
+    let (_a, _guest, _) = start(&fixture);
+    let daemon = &lunfs_harness::json(&fixture, &["info", "a"])["pid"];
+    let maps = fs::read_to_string(format!("/proc/{daemon}/smaps")).unwrap();
+    let shared = Vec::from_iter(maps.split("/memfd:").skip(1));
+    assert!(shared.len() >= 2, "{maps}");
+    for mapping in shared {
+        let flags = mapping.lines().find(|line| line.starts_with("VmFlags:")).unwrap();
+        assert!(flags.split(' ').any(|flag| flag == "dd"), "{mapping}");
+    }
 }
 
 /// Such a VM holds nothing of its disk yet. A second one started, and a mount forgot its socket.
@@ -143,7 +197,8 @@ fn the_socket_of_a_vm_that_has_ended_does_not_return() {
     ok(&fixture, &format!("lunfs disk create a/d --size 1M; {SWITCH}; {}", hook("prepare")));
     let client = "$s = IO::Socket::UNIX->new($ARGV[0]); print $s pack('L3', 1, 1, 0); getc $s";
     fs::write(fixture.0.join("client.pl"), client).unwrap();
-    ok(&fixture, &format!("perl -MIO::Socket::UNIX client.pl {}", socket.display()));
+    let perl = format!("exec perl -MIO::Socket::UNIX client.pl {}", socket.display());
+    ok(&fixture, &format!("sh -c 'echo $$ >{PID_FILE}; {perl}'"));
     wait_until("the guest's end", || listed(&fixture).contains(r#""clients":0"#));
     ok(&fixture, "lunfs restart a");
     assert!(!socket.exists());

@@ -22,12 +22,13 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 8] = [
+const STATE: [&str; 9] = [
     "/run/lunfs",
     "/run/lunfs-disks",
     "/run/lunfs-group",
     "/run/lunfs-held",
     "/run/lunfs-moved",
+    "/run/lunfs-vhost",
     "/run/lunfs-vms",
     "/var/lib/lunfs",
     "/etc/lunfs",

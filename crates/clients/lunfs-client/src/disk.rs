@@ -279,6 +279,13 @@ impl Disk {
         }
     }
 
+    /// The sector size that its guests need, if that is not 512 bytes. QEMU rewrites the volume's
+    /// sector around a smaller write, which on an anchored disk undoes that of another guest.
+    pub fn large_sector(&self) -> Result<Option<u32>> {
+        let sector = self.call(request::Info)?.properties.logical_block;
+        Ok((sector as usize > lunfs_format::SECTOR && self.is_anchored()?).then_some(sector))
+    }
+
     /// Fails with the refusal that an operation would meet now.
     pub fn check(&self, operation: Operation) -> Result<()> {
         match self.ask(operation) {

@@ -100,8 +100,8 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
     if call.operation == "prepare" {
         ensure_not_renamed(&domain)?;
     }
-    let marked = crate::table::name(name).map_or(Ok(None), |name| markers::point_of(&name))?;
-    let Some(site) = marked.map(|point| home_of(Site::new(point, launch), name)) else {
+    let Some(site) = marked_point(name)?.map(|point| home_of(Site::new(point, launch), name))
+    else {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
         return Ok(());
     };
@@ -123,6 +123,11 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// The mount point of the workload that has the name of a domain, if it is under HA.
+pub fn marked_point(name: &str) -> Result<Option<std::path::PathBuf>> {
+    crate::table::name(name).map_or(Ok(None), |name| markers::point_of(&name))
 }
 
 /// Follows the records of a workload that have moved, until the agent here marks it anew. After an

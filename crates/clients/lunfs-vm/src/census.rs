@@ -82,12 +82,16 @@ pub fn of_xml(text: &str) -> Result<KnownVm> {
     let written = files.iter().filter(|file| file.is_written || file.role.is_state());
     let shareable = Vec::from_iter(xml.shareable_files());
     let exclusive = written.filter_map(File::path).filter(|path| !shareable.contains(path));
+    let mut vm = using(&files, &Vec::from_iter(xml.vhost_disks().map(String::from)));
+    if xml.vhost_disks().next().is_some() && !xml.refuses_snapshots() {
+        vm.remarks.push("a snapshot by libvirt would lack its disks: repeat `lunfs vm add`".into());
+    }
     Ok(KnownVm {
         exclusive: exclusive.map(Into::into).collect(),
         name: xml.name().unwrap_or_default().into(),
         uuid: xml.uuid(),
         overlays: xml.overlays().map(Into::into).collect(),
-        ..using(&files, &Vec::from_iter(xml.vhost_disks().map(String::from)))
+        ..vm
     })
 }
 

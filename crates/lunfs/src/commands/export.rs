@@ -107,6 +107,9 @@ enum Single {
         /// with every mount while the VM runs, and let it migrate to QEMU 11.1
         #[arg(long, conflicts_with_all = ["read_only", "shared"])]
         managed: bool,
+        /// Admit only the process whose ID is in this file [default: the first one, while it runs]
+        #[arg(long, value_name = "FILE", requires = "managed")]
+        pid_file: Option<PathBuf>,
     },
 }
 
@@ -227,6 +230,10 @@ impl Single {
                 Single::File { managed: true, .. } | Single::VhostUserBlk { managed: true, .. }
             ),
             tpm: matches!(self, Single::File { tpm: true, .. }),
+            pid_file: match self {
+                Single::VhostUserBlk { pid_file: Some(path), .. } => Some(location::absolute(path)),
+                _ => None,
+            },
         };
         let new = location::call(&mount, request)?;
         match self {

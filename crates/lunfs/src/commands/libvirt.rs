@@ -2,7 +2,7 @@
 //!
 //! Invariants of the hook:
 //! - It fails only before a domain starts. A failure on `reconnect` would kill the domain.
-//! - It prints nothing on stdout, which libvirt would take for the domain's new XML.
+//! - libvirt takes its stdout for the domain's new XML. Only `migrate` prints one.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -14,7 +14,7 @@ use lunfs_cli::backup::Attachment;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_terminal::out::errln;
 use lunfs_vm::attach::socket::Start;
-use lunfs_vm::libvirt::{exports, incoming, revert, users};
+use lunfs_vm::libvirt::{Domain, exports, incoming, revert, users};
 
 use super::guard::launch;
 
@@ -51,9 +51,12 @@ pub struct Xml {
 pub fn hook(options: &Hook) -> Result<ExitCode> {
     let (name, operation) = (&*options.domain.to_string_lossy(), options.operation.as_str());
     let reason = options.more.get(1).and_then(|reason| reason.to_str()).unwrap_or("-");
-    let call = Call { name, operation, reason, xml: "", is_incoming: incoming::take(name) };
+    let call = Call { name, operation, reason, xml: "", is_incoming: false };
     match operation {
-        "prepare" => prepare(&Call { xml: &read_xml()?, ..call })?,
+        "prepare" => {
+            let xml = &read_xml()?;
+            prepare(&Call { xml, is_incoming: incoming::take(name, xml)?, ..call })?;
+        }
         "migrate" | "restore" => prepare_incoming(&Call { xml: &read_xml()?, ..call })?,
         // The lock must be released even without the XML.
         "release" => {
@@ -68,7 +71,7 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 fn prepare(call: &Call<'_>) -> Result<()> {
     // The lock comes first, so that a refused domain touches no disk.
     domains::hook(call, launch)?;
-    exports::start(call.xml, Start { user: None, is_incoming: call.is_incoming })?;
+    start_exports(call, call.is_incoming)?;
     if !call.is_incoming {
         exports::ensure_no_rollback(call.xml)?;
     }
@@ -81,15 +84,24 @@ fn prepare_incoming(call: &Call<'_>) -> Result<()> {
     if is_migration {
         lunfs_vm::libvirt::wait_until_released(call.xml)?;
     }
-    match exports::start(call.xml, Start { user: None, is_incoming: is_migration }) {
+    match start_exports(call, is_migration) {
         // After a failure of `restore`, libvirt 11.3 deletes the saved memory and reports success.
         // It keeps that if `prepare` fails, which follows.
         Err(error) if !is_migration => errln!("{error:#}"),
         started => started?,
     }
     domains::hook(call, launch)?;
-    // Last, since `prepare` must follow it soon.
-    if is_migration { incoming::note(call.name) } else { Ok(()) }
+    // libvirt calls a domain tainted whose XML a hook has changed, so others stay as they are.
+    if is_migration && (exports::has_any(call.xml)? || domains::marked_point(call.name)?.is_some())
+    {
+        print_xml(&incoming::mark(call.name, call.xml)?)?;
+    }
+    Ok(())
+}
+
+fn start_exports(call: &Call<'_>, is_incoming: bool) -> Result<()> {
+    let pid_file = Domain { name: call.name.into(), ..Domain::default() }.pid_file();
+    exports::start(call.xml, Start { user: None, is_incoming, pid_file: Some(&pid_file) })
 }
 
 /// Ends the exports and the lock of a domain that has ended. Failures are only printed.
@@ -113,14 +125,18 @@ pub fn xml(options: &Xml) -> Result<ExitCode> {
     }
     if options.start {
         let user = options.owner.as_deref().map(users::id_of).transpose()?;
-        exports::start(&new, Start { user, is_incoming: false })?;
+        exports::start(&new, Start { user, ..Start::default() })?;
     } else if new == old {
         errln!("no disk was switched; `lunfs libvirt-xml --help` says which ones are");
     }
-    let mut stdout = io::stdout();
-    let written = stdout.write_all(new.as_bytes()).and_then(|()| stdout.flush());
-    written.context("cannot write the output")?;
+    print_xml(&new)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_xml(xml: &str) -> Result<()> {
+    let mut stdout = io::stdout();
+    let written = stdout.write_all(xml.as_bytes()).and_then(|()| stdout.flush());
+    written.context("cannot write the output")
 }
 
 fn read_xml() -> Result<String> {

@@ -106,6 +106,8 @@ requests! {
         /// A file export for the state of a TPM: it can be mapped, and does not shrink.
         #[serde(default)]
         tpm: bool,
+        /// A managed socket admits only the process whose ID this file has when it connects.
+        pid_file: Option<String>,
     } -> reply::NewExport,
     /// Give the next process that opens a file the token of a VM without image locks.
     AnnounceVm {

@@ -68,6 +68,7 @@ fn requests_are_plain_json() {
                 incoming: false,
                 managed: false,
                 tpm: false,
+                pid_file: None,
             },
         ),
         (r#"{"op":"exports"}"#, Request::Exports),

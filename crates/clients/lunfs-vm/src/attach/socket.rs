@@ -48,15 +48,17 @@ pub(crate) fn path_of(disk: &str) -> Result<String> {
 
 /// The start of a VM.
 #[derive(Clone, Copy, Default)]
-pub struct Start {
+pub struct Start<'a> {
     /// The user of its QEMU, unless that is root.
     pub user: Option<u32>,
     /// It is the destination of a migration, so its source still has the disk.
     pub is_incoming: bool,
+    /// Where its manager will write the ID of its QEMU, if that is known.
+    pub pid_file: Option<&'a Path>,
 }
 
 /// Exports a disk at its socket. May be repeated until the VM has connected.
-pub fn start(disk: &str, start: Start) -> Result<()> {
+pub fn start(disk: &str, start: Start<'_>) -> Result<()> {
     let socket = path_of(disk)?;
     let mut real = finish::usable(Path::new(disk))?;
     for _ in 0..MOVES_MAX {
@@ -70,7 +72,7 @@ pub fn start(disk: &str, start: Start) -> Result<()> {
     refuse!(Busy, "it keeps moving; try again")
 }
 
-fn export(real: &Path, socket: &str, start: Start) -> Result<()> {
+fn export(real: &Path, socket: &str, start: Start<'_>) -> Result<()> {
     resolve::trusted_file(real)?;
     let disk = Disk::find(real)?;
     require!(
@@ -84,6 +86,9 @@ fn export(real: &Path, socket: &str, start: Start) -> Result<()> {
     let mut export = lunfs();
     export.args(["export", "vhost-user-blk", "--managed", "--format=raw", "--socket", socket]);
     export.arg("--json").args(start.user.map(|user| format!("--owner={user}")));
+    if let Some(path) = start.pid_file {
+        export.arg("--pid-file").arg(path);
+    }
     let reply = output_of(export.arg(lunfs_pool::tree::with_suffix(real, "@")))?;
     // A guest holds its disk only once it has sent a request, so the other export is all that shows
     // a VM that is paused or just booting. Of two that start at once, at least one sees the other.
@@ -101,7 +106,7 @@ pub(crate) fn is_unserved(socket: &str) -> bool {
 }
 
 /// Fails if another VM uses the disk.
-fn ensure_free(disk: &Disk, socket: &str, start: Start) -> Result<()> {
+fn ensure_free(disk: &Disk, socket: &str, start: Start<'_>) -> Result<()> {
     let exports = disk.call(request::FindExports { key: encode(socket) })?;
     let is_used = exports.iter().any(|export| export.clients > 0);
     require!(!is_used, Busy, "another VM of this machine uses it");

@@ -129,15 +129,20 @@ impl Domain {
         if self.uuid.is_empty() { &self.name } else { &self.uuid }
     }
 
+    /// Where libvirt writes the ID of its QEMU, before that runs.
+    pub fn pid_file(&self) -> PathBuf {
+        let escaped = ESCAPES.iter().fold(self.name.clone(), |name, (c, to)| name.replace(c, to));
+        format!("{RUNNING}/{escaped}.pid").into()
+    }
+
     /// Its QEMU, if that runs on this machine.
     pub fn qemu(&self) -> io::Result<Option<Process>> {
-        let escaped = ESCAPES.iter().fold(self.name.clone(), |name, (c, to)| name.replace(c, to));
         // QEMU's options double a comma.
         let guest = format!("guest={},", self.name.replace(',', ",,"));
-        let find = |name| Process::of_file(format!("{RUNNING}/{name}.pid").as_ref(), &guest);
+        let unescaped = self.file(RUNNING, "pid");
         // The escapes are not documented. Without them, a running domain must not pass for stopped.
-        let qemu = match find(&escaped)? {
-            None if escaped != self.name => find(&self.name)?,
+        let qemu = match Process::of_file(&self.pid_file(), &guest)? {
+            None if unescaped != self.pid_file() => Process::of_file(&unescaped, &guest)?,
             found => found,
         };
         let Some(qemu) = qemu else { return Ok(None) };

@@ -21,7 +21,7 @@ use super::domain::{Domain, running};
 use super::pools::{self, PoolKind};
 use super::switch::{self, Below, Source};
 use super::xml::Xml;
-use super::{state, users, vhost};
+use super::{sectors, snapshot_guard, state, users, vhost};
 use crate::attach::attachment::{Attachment, Content};
 use crate::attach::backing::{Backing, chain_of};
 use crate::attach::socket::{self, Start};
@@ -33,7 +33,7 @@ const ENFORCING: &str = "/sys/fs/selinux/enforce";
 
 /// Switches the files of a domain or a disk that are on volumes to their exports.
 pub fn with_exports(xml: &str) -> Result<String> {
-    switch::with_exports(xml, &Volumes { warns: true })
+    sectors::adapted(&switch::with_exports(xml, &Volumes { warns: true })?)
 }
 
 /// Switches the exported disks of a domain or a disk to an attachment.
@@ -62,7 +62,7 @@ pub(super) fn for_new_domain(xml: &str, attachment: Option<Preferred>) -> Result
     };
     let keeps_file = old.vhost_disks().next().is_none() && old.files().iter().any(is_exported);
     let attachment = attachment.or(keeps_file.then_some(Preferred::File));
-    let xml = switch::with_exports(xml, &Volumes { warns: false })?;
+    let xml = sectors::adapted(&switch::with_exports(xml, &Volumes { warns: false })?)?;
     if attachment.is_none() && has_selinux()? {
         errln!("its disks get file exports: SELinux would keep QEMU from the sockets of lunfs");
         return Ok(xml);
@@ -160,10 +160,20 @@ impl vhost::Disks for Volumes {
     }
 }
 
+/// Whether a domain names any export.
+pub fn has_any(xml: &str) -> Result<bool> {
+    Ok(Xml::parse(xml)?.vhost_disks().next().is_some() || !switch::sources(xml)?.is_empty())
+}
+
 /// Starts the exports that a domain or a disk names. Its sockets belong to the user of
 /// `start`, or else to that of its QEMU.
-pub fn start(xml: &str, start: Start) -> Result<()> {
+pub fn start(xml: &str, start: Start<'_>) -> Result<()> {
     let parsed = Xml::parse(xml)?;
+    // A migration cannot change what its guest sees, and refusing it would protect nothing.
+    if !start.is_incoming {
+        sectors::ensure_adapted(&parsed)?;
+    }
+    snapshot_guard::prepare(&parsed)?;
     for layer in parsed.layers() {
         let Some(disk) = layer.vhost_disk() else { continue };
         let user = start.user.map_or_else(|| users::of_qemu(&parsed), |user| Ok(Some(user)))?;

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `xml` | reads the XML. No I/O |
 //! | `switch`, `vhost`, [`copy`] | switch it to file exports; to sockets; to restored files |
+//! | `snapshot_guard` | keeps libvirt from snapshots that lack the disks on sockets |
+//! | `sectors` | gives the guests of an anchored disk the sectors of its volume |
 //! | `standby` | switches it to what another site, or a clone, has |
 //! | `domain`, [`pools`] | the files and the commands of a domain; of a storage pool |
 //! | `files`, [`users`] | the files of a domain; the users of its programs |
@@ -26,7 +28,9 @@ mod files;
 pub mod incoming;
 pub mod pools;
 pub mod revert;
+mod sectors;
 pub(crate) mod setup;
+mod snapshot_guard;
 mod standby;
 pub mod state;
 mod switch;

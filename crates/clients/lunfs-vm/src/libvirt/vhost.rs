@@ -9,6 +9,7 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_sys::FILE_EXPORTS;
 use roxmltree::{Attribute, Node};
 
+use super::snapshot_guard;
 use super::xml::{Edit, Layer, Xml, child, escape, exported_file};
 use crate::attach::socket;
 
@@ -19,8 +20,6 @@ const COMMON: [&str; 8] =
 const COMMON_OPTIONS: [&str; 5] = ["name", "type", "queues", "queue_size", "event_idx"];
 /// Those that a file export gets.
 const FILE_OPTIONS: &str = " cache='none' discard='unmap'";
-/// The slots for further memory that fit beside the first regions of a guest.
-const SLOTS_MAX: u64 = 24;
 /// A socket has this many queues, and QEMU asks for one for each processor.
 const QUEUES: u64 = 256;
 /// The devices that need shared memory have one of these values.
@@ -109,8 +108,6 @@ fn ensure_shareable(domain: Node<'_, '_>) -> Result<()> {
         Some(source) => refuse!(Unsupported, "the domain asks for memory of the type {source}"),
     }
     let number = |text: Option<&str>| text.and_then(|text| text.trim().parse::<u64>().ok());
-    let slots = number(value_of(Some(domain), "maxMemory", "slots")).unwrap_or(0);
-    require!(slots <= SLOTS_MAX, Unsupported, "the domain has more than {SLOTS_MAX} memory slots");
     let processors = number(child(domain, "vcpu").and_then(|vcpu| vcpu.text())).unwrap_or(1);
     require!(processors <= QUEUES, Unsupported, "the domain has more than {QUEUES} processors");
     Ok(())
@@ -160,6 +157,7 @@ pub(super) fn to_file(disk: &Layer<'_>, path: &str, serial: Option<&str>) -> Vec
 fn switch(xml: &Xml<'_>, disk: &Layer<'_>, path: &str, disks: &dyn Disks) -> Result<Vec<Edit>> {
     ensure_no_loss(disk.node)?;
     ensure_shareable(xml.domain())?;
+    snapshot_guard::insertion(xml)?;
     disks.ensure_fit(path)?;
     if let Some(serial) = child(disk.node, "serial").and_then(|serial| serial.text()) {
         let is_same = disks.serial_of(path)? == serial;
@@ -214,8 +212,9 @@ pub fn with_sockets(xml: &str, disks: &dyn Disks) -> Result<String> {
             Err(why) => disks.keeps(path, &format!("{why:#}")),
         }
     }
-    if !edits.is_empty() {
+    if !edits.is_empty() || xml.vhost_disks().next().is_some() {
         edits.extend(share_memory(&xml));
+        edits.extend(snapshot_guard::insertion(&xml)?);
     }
     Ok(xml.edited(edits))
 }
@@ -233,6 +232,7 @@ pub fn without_sockets(xml: &str, disks: &dyn Disks) -> Result<String> {
     if !edits.is_empty() {
         edits.extend(unshare_memory(&xml));
     }
+    edits.extend(snapshot_guard::removal(&xml));
     Ok(xml.edited(edits))
 }
 

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use lunfs_sys::{FILE_EXPORTS, SOCKET_EXPORTS};
 use roxmltree::{Document, Node};
 
+use super::snapshot_guard::is_guard;
 use crate::attach::socket;
 
 /// A range of the XML, and its replacement.
@@ -126,7 +127,8 @@ impl<'x> Xml<'x> {
     pub(super) fn devices(&self) -> impl Iterator<Item = Node<'_, '_>> {
         let root = self.domain();
         let parents = [child(root, "os"), child(root, "devices"), Some(self.0.root())];
-        parents.into_iter().flatten().flat_map(|parent| parent.children())
+        let all = parents.into_iter().flatten().flat_map(|parent| parent.children());
+        all.filter(|device| !is_guard(*device))
     }
 
     /// All its storage.

@@ -24,6 +24,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::{names_in, read};
 use lunfs_client::process::Process;
@@ -215,6 +216,32 @@ fn file_of(drive: Drive<'_>, storages: &[Storage]) -> File {
 pub fn files(config: &str) -> Result<Vec<File>> {
     let storages = storages()?.unwrap_or_default();
     Ok(Config(config).drives().map(|drive| file_of(drive, &storages)).collect())
+}
+
+/// Fails if a VM of this node would give the guest of an anchored disk sectors that are too small.
+pub(crate) fn ensure_large_sectors(disk: &Path) -> Result<()> {
+    if !is_node() {
+        return Ok(());
+    }
+    let Some(size) = Disk::find(disk)?.large_sector()? else { return Ok(()) };
+    for vmid in own_ids()? {
+        let config = read_config(vmid)?;
+        let arguments = Config(&config).value("args").unwrap_or_default();
+        for file in files(&config)? {
+            let set = |which| format!("-set device.{}.{which}_block_size={size}", file.key);
+            if file.existing()?.as_deref() == Some(disk) && !arguments.contains(&set("logical")) {
+                let new = format!("{arguments} {} {}", set("logical"), set("physical"));
+                refuse!(
+                    Invalid,
+                    "{} is anchored on a volume with sectors of {size} bytes, and a guest with \
+                     smaller ones would undo the writes of others: run `qm set {vmid} --args {}`",
+                    disk.display(),
+                    quoted(new.trim_start())
+                );
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The configuration of a VM of this node, whatever lock it has.

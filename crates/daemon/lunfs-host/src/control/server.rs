@@ -291,6 +291,7 @@ impl Server {
                 incoming,
                 managed,
                 tpm,
+                pid_file,
             } => {
                 let order = ExportOptions {
                     protocol,
@@ -305,6 +306,7 @@ impl Server {
                     incoming,
                     managed,
                     tpm,
+                    pid_file,
                     owner: Owner { uid: uid.unwrap_or(owner.uid), gid: gid.unwrap_or(owner.gid) },
                     mode: mode.unwrap_or(0o600),
                     through: None,

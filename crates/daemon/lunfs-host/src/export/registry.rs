@@ -106,6 +106,8 @@ pub(crate) struct ExportOptions {
     pub managed: bool,
     /// A file export can be mapped, and does not shrink.
     pub tpm: bool,
+    /// Names the only process that a managed socket admits.
+    pub pid_file: Option<String>,
     pub owner: Owner,
     /// Permission bits of the socket.
     pub mode: u32,
@@ -156,6 +158,8 @@ struct Export {
     pids: RefCell<Vec<i32>>,
     /// The last process that a managed socket has served.
     guest: Cell<Option<Client>>,
+    /// As in the options of its last start.
+    pid_file: RefCell<Option<String>>,
     /// Its last connection was refused, so it keeps reconnecting.
     is_turned_away: Cell<bool>,
     /// Also notified when a manager asks for the export again.

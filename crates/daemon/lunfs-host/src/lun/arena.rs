@@ -31,6 +31,8 @@ fn map() -> Option<usize> {
     let mapped = unsafe { mmap_anonymous(ptr::null_mut(), len, access, MapFlags::PRIVATE) }.ok()?;
     // SAFETY: the advice changes no contents. If it is refused, the pages are small ones.
     let _ = unsafe { madvise(mapped, len, Advice::LinuxHugepage) };
+    // SAFETY: likewise. The buffers hold the data of guests, which belongs in no core dump.
+    unsafe { madvise(mapped, len, Advice::LinuxDontDump) }.ok()?;
     Some(mapped.expose_provenance().next_multiple_of(HUGE_PAGE))
 }
 

@@ -97,9 +97,9 @@ fn warn_of_large_sectors(mount: &Mount) -> Result<()> {
     let sector = location::call(mount, request::Info)?.properties.logical_block;
     if sector as usize > SECTOR {
         errln!(
-            "the volume has sectors of {sector} bytes, so give each guest that logical block size: \
-             a smaller write fails, or may undo another guest's write in its sector. Partitions \
-             and file systems that were made for smaller sectors may no longer open"
+            "the volume has sectors of {sector} bytes, so each guest needs that logical block \
+             size, which `lunfs vm add` gives it. Partitions and file systems that were made for \
+             smaller sectors then do not open"
         );
     }
     Ok(())

@@ -59,6 +59,7 @@ fn flush(mount: &Mount, path: &str) -> Result<()> {
         incoming: false,
         managed: false,
         tpm: false,
+        pid_file: None,
     };
     location::call(mount, export)?;
     let connected = connect(&socket);

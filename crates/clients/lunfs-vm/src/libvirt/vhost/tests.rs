@@ -87,7 +87,6 @@ fn a_disk_that_would_lose_something_keeps_its_file_export_with_the_reason() {
         ("a, b", "r&#38;d", "contains '&'"),
         ("a, b", "bob&#39;s", "cannot store"),
         ("<vcpu>2", "<vcpu>257", "processors"),
-        ("<vcpu>", "<maxMemory slots='25'>9</maxMemory><vcpu>", "slots"),
         ("<vcpu>", "<launchSecurity type='sev'/><vcpu>", "private"),
         ("<vcpu>", "<cpu><numa><cell memAccess='private'/></numa></cpu><vcpu>", "private"),
         ("<vcpu>", "<memoryBacking><access mode='private'/></memoryBacking><vcpu>", "private"),
@@ -98,6 +97,18 @@ fn a_disk_that_would_lose_something_keeps_its_file_export_with_the_reason() {
         assert_eq!(with_sockets(&xml, &volume).unwrap(), xml);
         assert!(volume.0.borrow().contains(reason), "{new}: {}", volume.0.borrow());
     }
+}
+
+#[test]
+fn a_switched_domain_gets_one_guard_in_a_free_slot_also_if_it_had_its_sockets_already() {
+    let used = "<video><address type='pci' bus='0x00' slot='0x19' function='0x0'/></video>";
+    let new = switched(&DOMAIN.replace("</devices>", &format!("{used}</devices>")));
+    assert!(new.contains("slot='0x18' function='7'"), "{new}");
+    let xml = Xml::parse(&new).unwrap();
+    assert!(xml.refuses_snapshots());
+    let older = xml.edited(Vec::from_iter(snapshot_guard::removal(&xml)));
+    assert!(!Xml::parse(&older).unwrap().refuses_snapshots());
+    assert_eq!(switched(&older), new);
 }
 
 #[test]

@@ -35,6 +35,15 @@ pub(super) async fn accept(exports: Weak<Exports>, export: Rc<Export>, file: Rc<
             _ = socket.changed() => continue,
             accepted = listener.accept() => accepted,
         };
+        // Before it takes the place of the one client, which the guest needs.
+        if let Ok((stream, _)) = &accepted
+            && export.saved.is_managed_socket()
+            && let Err(why) = export.ensure_own_guest(stream).await
+        {
+            let why = why.full_message();
+            tracing::warn!(event = "export", "{}: a client was refused: {why}", export.label());
+            continue;
+        }
         match accepted {
             Ok((stream, _)) if export.wait_for_room().await => {
                 serve(exports.clone(), Rc::clone(&export), Rc::clone(&file), stream);

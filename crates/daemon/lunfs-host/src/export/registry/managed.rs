@@ -4,13 +4,17 @@
 //! Invariants:
 //! - Such an export ends once it has been unused for a while, but not while a VM waits for it.
 //! - Each mount continues the sockets whose VMs still run, as it continues file exports.
+//! - A socket admits only the QEMU of its VM. All VMs of a machine have one user.
 
+use std::fs;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lunfs_api::reply::{self, ExportState, NewExport};
 use lunfs_core::FileId;
+use lunfs_sys::text::decode;
+use lunfs_sys::{HostError, Result};
 use tokio::net::UnixStream;
 use tokio::task;
 use tokio::time::timeout;
@@ -34,6 +38,29 @@ impl Export {
         self.is_turned_away.get() && self.guest.get().as_ref().is_some_and(is_alive)
     }
 
+    /// Fails unless the peer is the process in the PID file, or without one, unless the last guest
+    /// is the peer or has ended. A process can forge its own arguments, so they prove nothing.
+    pub(super) async fn ensure_own_guest(&self, stream: &UnixStream) -> Result<()> {
+        let peer = stream.peer_cred().map_err(|e| HostError::io("cannot identify it", e))?.pid();
+        let peer = peer.unwrap_or(0).to_string();
+        let pid_file = self.pid_file.borrow().clone();
+        let guest = match pid_file {
+            Some(path) => {
+                let failed = format!("cannot read {path}");
+                let read = task::spawn_blocking(move || fs::read_to_string(decode(&path))).await;
+                read.unwrap_or_else(|e| Err(e.into())).map_err(|e| HostError::io(failed, e))?
+            }
+            None => match self.guest.get().filter(is_alive) {
+                Some(guest) => guest.pid.to_string(),
+                None => return Ok(()),
+            },
+        };
+        if guest.trim() == peer {
+            return Ok(());
+        }
+        Err(HostError::new(format!("it is process {peer}, and the VM is process {}", guest.trim())))
+    }
+
     pub(super) fn needs_huge_pages(&self) -> bool {
         self.saved.is_managed_socket()
             && self.clients.get() > 0
@@ -52,8 +79,10 @@ impl Exports {
         let mut warning = None;
         if export.saved.is_managed_socket() {
             export.client_left.notify_waiters();
-            if export.clients.get() == 0 && export.guest.take().is_some() {
+            if export.clients.get() == 0 {
                 // A new VM is about to connect.
+                export.guest.set(None);
+                export.pid_file.replace(options.pid_file.clone());
                 self.save();
             }
             warning = self.warn_of_other_writers(&export, &*export.file.upgrade()?).await;

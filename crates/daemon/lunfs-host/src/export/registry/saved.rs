@@ -59,6 +59,8 @@ pub(crate) struct SavedExport {
     /// The ID and start time of the last process that a managed socket has served.
     #[serde(default)]
     guest: Option<(u64, u64)>,
+    #[serde(default)]
+    pid_file: Option<String>,
 }
 
 impl SavedExport {
@@ -80,6 +82,7 @@ impl SavedExport {
             managed: options.managed,
             tpm: options.tpm,
             guest: None,
+            pid_file: options.pid_file.clone(),
         }
     }
 
@@ -161,6 +164,7 @@ impl SavedExport {
             incoming,
             managed,
             tpm,
+            pid_file: self.pid_file.clone(),
         }
     }
 
@@ -179,6 +183,7 @@ impl SavedExport {
             incoming: false,
             managed: self.managed,
             tpm: self.tpm,
+            pid_file: self.pid_file,
             owner: Owner { uid: self.owner.0, gid: self.owner.1 },
             mode: self.mode,
             through: None,
@@ -388,7 +393,7 @@ impl Exports {
 impl Export {
     fn with_guest(&self) -> SavedExport {
         let guest = self.guest.get().map(|guest| (guest.pid, guest.start));
-        SavedExport { guest, ..self.saved.clone() }
+        SavedExport { guest, pid_file: self.pid_file.borrow().clone(), ..self.saved.clone() }
     }
 
     async fn obstacle_to_resuming(&self) -> Option<String> {

@@ -107,6 +107,7 @@ impl Exports {
             clients: Cell::new(0),
             pids: RefCell::default(),
             guest: Cell::new(None),
+            pid_file: RefCell::new(options.pid_file.clone()),
             is_turned_away: Cell::new(false),
             client_left: Notify::new(),
             ending: watch::Sender::new(false),

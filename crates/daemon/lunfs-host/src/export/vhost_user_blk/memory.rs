@@ -12,6 +12,7 @@
 //! - A copy is valid only if the mapping is not flagged as lost afterwards (`Lost`).
 //! - Direct I/O uses only memory backed by local RAM, and through a second mapping, so that it
 //!   fails on a lost page instead of writing the handler's zeroes to the LUN.
+//! - No mapping is in a core dump, which would hold a guest's secrets and allocate all its memory.
 //! - A fault outside the trapped mappings kills the process, as it would without the handler.
 
 use std::io;
@@ -21,12 +22,12 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
 
 use rustix::fs::FileType;
-use rustix::mm::{MapFlags, ProtFlags};
+use rustix::mm::{Advice, MapFlags, ProtFlags};
 
 use crate::export::guest::{BUFFERS_MAX, Vector};
 
-/// Memory regions per guest, as many as QEMU has slots for.
-pub const REGIONS_MAX: usize = 32;
+/// Memory regions per guest. QEMU demands that many of a guest with virtio-mem's dynamic slots.
+pub const REGIONS_MAX: usize = 509;
 
 /// Memory per guest. It is mapped twice, and other guests need address space too.
 const MEMORY_MAX: u64 = 16 << 40;
@@ -102,7 +103,10 @@ impl Mapped {
         let start =
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, access, flags, file, offset) }?;
         let start = NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Mapped { start, len: reserved })
+        let mapped = Mapped { start, len: reserved };
+        // SAFETY: the advice changes no contents.
+        unsafe { rustix::mm::madvise(start.as_ptr().cast(), len, Advice::LinuxDontDump) }?;
+        Ok(mapped)
     }
 }
 
