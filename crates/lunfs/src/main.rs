@@ -44,6 +44,11 @@ fn argv() -> Vec<OsString> {
     let is_command = |name: &OsString| Arguments::command().find_subcommand(name).is_some();
     if argv.get(3).is_some_and(|option| option == "-o") && !is_command(&argv[1]) {
         argv.insert(1, "mount".into());
+        // That helper adds these two unless it is given their opposites.
+        if let Some(list) = argv.get(5).and_then(|list| list.to_str()) {
+            let meant = list.split(',').filter(|option| !matches!(*option, "suid" | "dev"));
+            argv[5] = Vec::from_iter(meant).join(",").into();
+        }
     }
     argv
 }

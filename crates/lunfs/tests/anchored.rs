@@ -223,6 +223,14 @@ fn each_protocol_announces_the_least_write() {
             assert_eq!(Guest::connect(&socket).logical_block(), least.max(512));
             ok(&fixture, "for e in guest.sock n.sock f.raw; do lunfs unexport --force $e; done");
         }
+        // QEMU rewrote the sector around a smaller write, and so undid that of another guest.
+        let switch = "echo \"<disk><source file='$PWD/a/anchored'/><shareable/></disk>\" |
+            lunfs libvirt-xml | tee domain.xml";
+        assert_eq!(ok(&fixture, switch).contains("logical_block_size='4096'"), sector == 4096);
+        if sector == 4096 {
+            let smaller = format!("sed -i s/4096/512/ domain.xml; {}", hook("prepare"));
+            refused(&fixture, &smaller, "would undo the writes");
+        }
     }
 }
 

@@ -141,6 +141,27 @@ fn the_old_program_takes_over_if_the_new_one_cannot_mount() {
     ok(&fixture, "lunfs unmount a");
 }
 
+/// Linux passes no `sync` to the mount. After `mv`, `sync` and a crash, a small file was gone.
+#[test_needs(fuse)]
+fn any_change_is_durable_when_its_command_has_ended() {
+    let fixture = Fixture::new("durable");
+    let mut host = fixture.mount("a");
+    for (change, check) in [
+        ("echo key >k; touch -d @7 k; mv k a", "grep key a/k; [ $(stat -c %Y a/k) = 7 ]"),
+        ("mkdir a/d", "[ -d a/d ]"),
+        ("mv a/k a/d", "[ ! -e a/k -a -e a/d/k ]"),
+        ("chmod 604 a/d/k", "[ $(stat -c %a a/d/k) = 604 ]"),
+        ("rm a/d/k", "[ ! -e a/d/k ]"),
+    ] {
+        let daemon = host.daemon().unwrap().as_raw_pid();
+        ok(&fixture, &format!("{change}; kill -9 {daemon}"));
+        host.kill();
+        drop(host);
+        host = fixture.mount("a");
+        ok(&fixture, check);
+    }
+}
+
 /// A manager copied an image with `qemu-img convert`, which does not flush, and deleted the source.
 /// After a crash of the machine, the copy was all zeroes.
 #[test_needs(fuse, qemu, linux_6_9)]

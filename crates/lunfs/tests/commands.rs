@@ -298,7 +298,7 @@ fn new_volumes_have_subextents_unless_they_are_for_the_last_release() {
     };
     run_ok(&fixture, &["format", "--size", "256M", "new.img"]);
     run_ok(&fixture, &["format", "--size", "256M", "--compat", "0.3", "old.img"]);
-    assert_eq!((incompat("new.img"), incompat("old.img")), (168, 0));
+    assert_eq!((incompat("new.img"), incompat("old.img")), (169, 0));
     run_ok(&fixture, &["format", "--size", "256M", "--compat", "0.6", "last.img"]);
     assert_eq!(incompat("last.img"), 40);
     assert_eq!(run_err(&fixture, &["format", "--size=1G", "--compat=0.2", "older.img"]).0, 2);

@@ -59,10 +59,14 @@ fn a_guest_cannot_have_the_disks_of_others_copied() {
         );
         run_ok(&fixture, &["disk", "delete", "a/new"]);
     }
-    // For a file written through the mount, only the name shows that it is raw.
+    // A file that was written through the mount may be raw, unless its name says otherwise.
+    crate::lines::ok(&fixture, "cp a/known.raw a/known.img");
+    assert!(
+        fixture.refused(&["disk", "create", "a/new", "--from", "a/known.img"]).contains("guest")
+    );
     let message = fixture.refused(&["disk", "create", "a/new", "--from", "a/known.raw"]);
     assert!(
-        message.contains("is named .raw") && message.contains("--from-format raw"),
+        message.contains("a guest can write") && message.contains("--from-format raw"),
         "{message}"
     );
 }

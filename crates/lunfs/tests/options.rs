@@ -28,7 +28,7 @@ fn mount_options_are_enforced() {
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
     let log = fixture.0.join("log");
     let log = log.to_str().expect("UTF-8");
-    let mount = ["mount", "-o", "nosuid,nodev", "--host", "a", "--log", log, "volume.img", "a"];
+    let mount = ["mount", "--host", "a", "--log", log, "volume.img", "a"];
     run_ok(&fixture, &mount);
     assert_eq!(mount_options(&fixture), "rw,nosuid,nodev,relatime");
 
@@ -87,9 +87,9 @@ fn unknown_option_is_refused() {
 fn the_helper_of_libfuse_can_mount() {
     let fixture = Fixture::new("helper");
     fs::create_dir(fixture.0.join("a")).expect("a mount point");
-    run_ok(&fixture, &["volume.img", "a", "-o", "rw,nosuid,dev,allow_other,x-systemd.automount"]);
-    assert_eq!(mount_options(&fixture), "rw,nosuid,relatime");
-    run_ok(&fixture, &["volume.img", "a", "-o", "rw,remount,nodev,user_id=0,group_id=0"]);
+    run_ok(&fixture, &["volume.img", "a", "-o", "rw,allow_other,x-systemd.automount,dev,suid"]);
+    assert_eq!(mount_options(&fixture), "rw,nosuid,nodev,relatime");
+    run_ok(&fixture, &["volume.img", "a", "-o", "rw,remount,dev,suid,user_id=0,group_id=0"]);
     assert_eq!(mount_options(&fixture), "rw,nosuid,nodev,relatime");
     run_ok(&fixture, &["unmount", "a"]);
 }

@@ -195,6 +195,8 @@ fn an_override_that_names_a_vm_covers_no_other() {
     let fixture = Fixture::new("registration-override");
     let _mounts = site(&fixture);
     ok(&fixture, "touch old/db/db.vswp old/web/web.vswp");
+    // It also covered a VM that really ran.
+    refused(&fixture, "lunfs import old --all --to a --source-is-frozen", "name each one");
     let done = import(&fixture, "--all --to a --source-is-frozen=db", 1);
     assert_eq!(summary(&done), "db:imported:null web:failed:null");
 }

@@ -42,11 +42,33 @@ fn mount(fixture: &Fixture, options: &str) -> Host {
     host
 }
 
+/// The same for `mount` in a shell.
+fn mount_by_hand(fixture: &Fixture) -> Host {
+    let host = request(fixture, "", true);
+    wait_until_served(fixture);
+    host
+}
+
 /// Starts the service of host `a` for a mount unit.
 fn boot(fixture: &Fixture, options: &str) -> Host {
+    request(fixture, options, false)
+}
+
+#[track_caller]
+fn assert_boot_stays_out(fixture: &Fixture, why: &str) {
+    ok(fixture, "rm -rf /run/lunfs/history /run/lunfs-group/*.rejoin");
+    assert_eq!(boot(fixture, "").wait_for_exit().code(), Some(1));
+    let status = "echo \"$PWD/volume.img $PWD/a lunfs\" >/etc/fstab; ! lunfs status; : >/etc/fstab";
+    let said = ok(fixture, status);
+    assert!(said.contains(why), "{said}");
+}
+
+fn request(fixture: &Fixture, options: &str, is_by_hand: bool) -> Host {
     let [source, dir, log] = ["volume.img", "a", "a.log"].map(|name| fixture.0.join(name));
     let options = format!("host=a,log={},{options}", log.display());
-    let request = serde_json::json!({ "source": source, "dir": dir, "options": options });
+    let request = serde_json::json!({
+        "source": source, "dir": dir, "options": options, "by_hand": is_by_hand
+    });
     ok(fixture, "mkdir -p /run/lunfs/mounts; touch /run/lunfs/mounts/a.new");
     fs::write("/run/lunfs/mounts/a.json", request.to_string()).unwrap();
     Host::of(dir, start_service(fixture))
@@ -216,7 +238,8 @@ fn an_order_holds_until_an_administrator_mounts() {
 
     drop(a);
     ok(&fixture, "lunfs unmount b");
-    let mut a = mount(&fixture, "");
+    assert_boot_stays_out(&fixture, "an administrator has fenced");
+    let mut a = mount_by_hand(&fixture);
     let order = || rustix::fs::getxattr(&a.point, "trusted.lunfs-fenced.a", &mut [0; 1]);
     wait_until("the order is lifted", || order() == Err(rustix::io::Errno::NODATA));
     ok(&fixture, "lunfs restart a");
@@ -247,6 +270,23 @@ fn a_host_stays_out_of_a_lun_that_has_lost_writes() {
     expect_to_stay_out(&fixture, &mut a, "gone back to an older state");
     assert_data_is_not_called_safe(&fixture);
     expect(&fixture, "stays_out", "gone back to an older state");
+    // The reason was only in /run, so a boot mounted the volume, and `status` said OK.
+    drop(a);
+    assert_boot_stays_out(&fixture, "gone back to an older state");
+    fixture.unmount(mount_by_hand(&fixture));
+    mount(&fixture, "");
+}
+
+#[test_needs(fuse)]
+fn a_boot_notices_that_the_lun_has_gone_back_while_the_machine_was_off() {
+    let fixture = volume();
+    ok(&fixture, "cp --sparse=always volume.img older");
+    let a = mount(&fixture, "");
+    wait_until("the note", || run(&fixture, "ls /var/lib/lunfs/mounts/*").status.success());
+    fixture.unmount(a);
+    fixture.unmount(mount(&fixture, ""));
+    ok(&fixture, "cp --sparse=always older volume.img");
+    assert_boot_stays_out(&fixture, "gone back to an older state");
 }
 
 /// Regression: `status`, the service and the unmount said that synced data was safe.

@@ -84,6 +84,28 @@ fn an_interrupted_repair_keeps_hosts_out_and_needs_its_file() {
     }
 }
 
+/// With the ID of the headers, a guest could write a block that a repair takes for an inode.
+#[test_needs(fuse)]
+fn no_report_shows_the_id_of_the_headers_and_a_repair_keeps_the_identity() {
+    let fixture = Fixture::empty("secret");
+    let mut said = run_ok(&fixture, &["format", "--size=64M", "--slots=64", "volume.img"]);
+    let identity = || json(&fixture, &["info", "volume.img"])["volume"].clone();
+    let before = identity();
+    let image = File::options().read(true).write(true).open(fixture.0.join("volume.img")).unwrap();
+    let mut block = [0; BLOCK];
+    image.read_exact_at(&mut block, 0).unwrap();
+    let secret = peek_header(&block).unwrap().volume.to_string();
+    let a = fixture.mount("a");
+    said +=
+        &crate::lines::ok(&fixture, "lunfs info a; lunfs hosts a; lunfs metrics; lunfs check a");
+    fixture.unmount(a);
+    image.write_all_at(&vec![7; 4 << 20], 0).unwrap();
+    said += &crate::lines::ok(&fixture, "! lunfs info volume.img 2>&1");
+    said += &run_ok(&fixture, &["check", "--repair", "--undo-file=u", "volume.img"]);
+    assert!(said.contains(before.as_str().unwrap()) && !said.contains(&secret), "{said}");
+    assert_eq!(identity(), before);
+}
+
 /// The mount would have initialised the groups of the file again, and given them to other files.
 #[test_needs(fuse)]
 fn a_volume_whose_start_is_outdated_mounts_only_after_a_repair() {

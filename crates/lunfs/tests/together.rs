@@ -281,7 +281,8 @@ fn a_replica_with_a_new_source_builds_on_none_of_its_old_snapshots() {
     on_site("inherited", |site| {
         site.ok("repository; disk a/o 2; lunfs backup create a/o");
         site.ok("lunfs backup mount --writable $PWD/a/o a/d; lunfs snapshot create a/d@1");
-        site.ok("replicate a/d@1 b/d; lunfs disk fill --give-up a/d; lunfs snapshot create a/d@2");
+        site.ok("replicate a/d@1 b/d; mv repo/data lost; lunfs disk fill --give-up a/d");
+        site.ok("lunfs snapshot create a/d@2");
         site.refused(
             "lunfs send --snapshots a/d@2 | lunfs receive --new-source b/d",
             "another snapshot",

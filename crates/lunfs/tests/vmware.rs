@@ -330,7 +330,10 @@ fn disks_of_an_earlier_import_stay_only_together_and_complete() {
     after("echo trial 1<>a/web/web-1.raw; rm a/web/web-0.raw", "another disk of the VM is gone");
     after("touch old/web/d0-flat.vmdk", "web-1.raw exists, and is no import");
     ok(&fixture, &format!("rm -r a/web; {IMPORT} --instant --rate 1"));
-    after("lunfs disk fill --give-up a/web/web-0.raw", "web-0.raw exists, and is no import");
+    // It made zeroes of what its source still had.
+    refused(&fixture, "lunfs disk fill --give-up a/web/web-1.raw", "answers");
+    ok(&fixture, "mv old gone; lunfs restart a; lunfs disk fill --give-up a/web/web-0.raw");
+    after("mv gone old", "web-0.raw exists, and is no import");
 }
 
 /// Only the directory of the VMX was searched for locks.

@@ -75,7 +75,7 @@ fn a_killed_batch_goes_on_with_the_same_ids_and_a_failure_stops_no_other_vm() {
 
     // Its place in the list no longer tells the ID of a VM.
     small(&fixture, "a", 5);
-    let done = import(&fixture, &format!("{options} --new-tpm"), 0);
+    let done = import(&fixture, &format!("{options} --new-tpm=b"), 0);
     let wanted = "a:imported:103 b:imported:104 c:imported:100 d:imported:102 e:imported:105";
     assert_eq!((&*summary(&done), &done["vms"][2]["result"]["transferred"]), (wanted, &0.into()));
     for (vm, id) in vms.iter().zip([104, 100, 102, 105]) {
@@ -87,7 +87,7 @@ fn a_killed_batch_goes_on_with_the_same_ids_and_a_failure_stops_no_other_vm() {
         &fixture,
         &format!("grep vmbr1,tag=20$ {config}; grep -x net1:.e1000e,link_down=1 {config}"),
     );
-    assert_eq!(summary(&import(&fixture, &format!("{options} --new-tpm"), 0)), wanted);
+    assert_eq!(summary(&import(&fixture, &format!("{options} --new-tpm=b"), 0)), wanted);
     refused(&fixture, "lunfs import old --vm d --to a --vmid 100 --storage ds", "another VM");
 }
 

@@ -22,7 +22,8 @@ const OUTER: &str = "LUNFS_TEST_OUTER_NAMESPACE";
 /// Exists in a namespace that [`enter`] has prepared.
 const PREPARED: &str = "/run/lunfs/.isolated";
 /// Made if missing: a daemon would make them, and share them with all others.
-const STATE: [&str; 9] = [
+const STATE: [&str; 10] = [
+    "/run/libvirt",
     "/run/lunfs",
     "/run/lunfs-disks",
     "/run/lunfs-group",
@@ -33,7 +34,7 @@ const STATE: [&str; 9] = [
     "/var/lib/lunfs",
     "/etc/lunfs",
 ];
-const CONFIGURATION: [&str; 4] = ["/run/mount", "/etc/pve", "/etc/libvirt", "/run/libvirt"];
+const CONFIGURATION: [&str; 3] = ["/run/mount", "/etc/pve", "/etc/libvirt"];
 
 /// A command that starts `program` in a new namespace. The program calls [`enter`] first.
 pub fn command(program: impl AsRef<OsStr>) -> Command {

@@ -5,6 +5,7 @@
 //!
 //! xtask is not optimised, so a rule searches for candidates before it takes a line apart.
 
+mod advice;
 mod crates;
 mod documents;
 mod events;
@@ -68,6 +69,7 @@ const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
     parameters::check,
     tuples::check,
     refusals::check,
+    advice::check,
     skips::check,
     documents::check,
     events::check,

@@ -2,6 +2,7 @@
 //! documents. String literals, code spans and code blocks are exempt: they hold released names.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::{File, Finding};
 
@@ -105,13 +106,14 @@ fn without_code_blocks(document: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Removes the string literals from Rust source; line numbers stay.
-fn without_strings(source: &str) -> String {
-    let mut code = String::new();
-    let mut rest = source;
-    while let Some(first) = rest.chars().next() {
+/// The places of the string literals in Rust source, with their quotes.
+pub(super) fn string_literals(source: &str) -> Vec<Range<usize>> {
+    let mut literals = Vec::new();
+    let mut at = 0;
+    while let Some(first) = source[at..].chars().next() {
+        let (before, rest) = source.split_at(at);
         let len = match first {
-            '"' => string_len(&code, rest).unwrap_or(rest.len()),
+            '"' => string_len(before, rest).unwrap_or(rest.len()),
             '/' if rest.starts_with("//") => rest.find('\n').unwrap_or(rest.len()),
             '\'' if rest.starts_with("'\"'") || rest.starts_with("'\\\"") => 3,
             '/' | '\'' => 1,
@@ -120,15 +122,22 @@ fn without_strings(source: &str) -> String {
                 .position(|byte| matches!(byte, b'"' | b'/' | b'\''))
                 .unwrap_or(rest.len()),
         };
-        let (token, tail) = rest.split_at(len);
-        if first == '"' {
-            code.extend(token.matches(['\n', '"']));
-        } else {
-            code.push_str(token);
-        }
-        rest = tail;
+        literals.extend((first == '"').then_some(at..at + len));
+        at += len;
     }
-    code
+    literals
+}
+
+/// Removes the string literals from Rust source; line numbers stay.
+fn without_strings(source: &str) -> String {
+    let mut code = String::new();
+    let mut at = 0;
+    for literal in string_literals(source) {
+        code.push_str(&source[at..literal.start]);
+        at = literal.end;
+        code.extend(source[literal].matches(['\n', '"']));
+    }
+    code + &source[at..]
 }
 
 /// The length of the string literal whose opening quote starts `text` and follows `before`.

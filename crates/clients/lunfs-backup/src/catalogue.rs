@@ -19,6 +19,7 @@ use lunfs_restic::format::Snapshot;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_rules::advice;
 use lunfs_terminal::out::errln;
 
 use crate::manifest::Contents;
@@ -453,8 +454,9 @@ impl Catalogue {
         if let Some((_, why)) = doubts.into_iter().find(|(holds, _)| *holds) {
             refuse!(
                 Invalid,
-                "{why}: give an ID from `lunfs backup list {name}`, such as {}",
-                last.id.short()
+                "{why}: give an ID from {list}, such as {}",
+                last.id.short(),
+                list = advice!("lunfs backup list {}", name)
             );
         }
         if let Some(larger) = larger {

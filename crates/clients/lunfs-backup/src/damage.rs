@@ -14,6 +14,7 @@ use lunfs_client::failure::is_absent;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_rules::advice;
 use lunfs_terminal::out::errln;
 
 use crate::catalogue::{Backup, Catalogue};
@@ -78,11 +79,12 @@ fn index_with(repository: &Repository, list: fn(&Path) -> Result<Vec<Mark>>) -> 
 
 /// Says how to get rid of damaged packs. A prune might keep their blobs instead of sound copies.
 pub fn advice(packs: &BTreeSet<Id>) -> String {
-    let ids = Vec::from_iter(packs.iter().take(8).map(Id::to_string)).join(" ");
+    let ids = Vec::from_iter(packs.iter().take(8).map(Id::to_string));
     format!(
         "{} packs are damaged or missing: before any prune, run `restic repair index` and \
-         `restic repair packs {ids}` (docs/backup.md)",
-        packs.len()
+         {repair} (docs/backup.md)",
+        packs.len(),
+        repair = advice!("restic repair packs").with_words(&ids)
     )
 }
 

@@ -79,7 +79,7 @@ pub fn note_opened(location: &str, opened: &Result<Repository>) {
 
 /// Loads the catalogue, and notes which expected backups it lacks.
 pub fn compared_catalogue(repository: &Repository) -> Result<Catalogue> {
-    let location = &variables::public(&repository.shown);
+    let location = &variables::as_target(&repository.shown);
     // Before the catalogue, which lacks a backup that ends in between.
     let lists = Expectations::read();
     let catalogue = Catalogue::load(repository)?;

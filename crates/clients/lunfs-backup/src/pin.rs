@@ -21,6 +21,7 @@ use lunfs_restic::id::{Id, random};
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Repository, is_damage};
+use lunfs_rules::advice;
 
 use crate::catalogue::{Backup, Catalogue, PIN, PIN_OF, place};
 use crate::manifest::{Contents, Layout, MANIFEST, Stored, unless_lost};
@@ -142,8 +143,9 @@ pub fn unused(repository: &Repository, pin: &Backup) -> Finding {
     let (path, _) = pin.pin().unwrap_or_default();
     let what = format!("{path} no longer needs the pin {id} in {}", repository.shown);
     let advice = format!(
-        "unless that disk is on a volume that this machine lacks, run `restic forget {id}` and \
-         `lunfs backup watch`"
+        "unless that disk is on a volume that this machine lacks, run {forget} and `lunfs backup \
+         watch`",
+        forget = advice!("restic forget {}", id)
     );
     let repository = repository.config.id.to_string();
     Finding { repository, ..monitor::finding(Code::PinUnused, &id, what, &advice) }

@@ -13,6 +13,7 @@ use lunfs_client::failure::require;
 use lunfs_mover::traits::{self, Scope};
 use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
+use lunfs_rules::advice;
 use lunfs_sys::random_bytes;
 use lunfs_sys::text::{decode, encode, hex};
 use lunfs_terminal::out::errln;
@@ -228,7 +229,10 @@ pub fn install_tpm(definition: &Definition, copy: &str) -> Result<bool> {
     }
     let is_installed = has_libvirt && fs::read(file)? == *bytes;
     if !is_installed {
-        errln!("the TPM has its state of the backup only after `install -Dm 600 {copy} {path}`");
+        errln!(
+            "the TPM has its state of the backup only after {install}",
+            install = advice!("install -Dm 600 {} {}", copy, path)
+        );
     }
     Ok(is_installed)
 }

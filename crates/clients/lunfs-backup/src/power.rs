@@ -9,7 +9,7 @@ use lunfs_client::wait::poll;
 use lunfs_ha::admin::workloads;
 use lunfs_ha::markers;
 use lunfs_ha::site::Site;
-use lunfs_rules::quoted;
+use lunfs_rules::{advice, quoted};
 use lunfs_vm::{manager_of, proxmox};
 
 fn is_under_ha(name: &str) -> Result<bool> {
@@ -20,7 +20,7 @@ fn order_ha(words: &[&str]) -> Result<()> {
     let mut command = Command::new("lunfs");
     command.arg("ha").args(words).stdin(Stdio::null()).stdout(Stdio::null());
     let status = command.status().context("cannot run `lunfs ha`")?;
-    require!(status.success(), Failed, "`lunfs ha {}` has failed", words[0]);
+    require!(status.success(), Failed, "{ha} has failed", ha = advice!("lunfs ha {}", words[0]));
     Ok(())
 }
 

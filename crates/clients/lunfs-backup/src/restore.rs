@@ -28,6 +28,7 @@ use lunfs_restic::format::BlobKind;
 use lunfs_restic::index::Index;
 use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
+use lunfs_rules::advice;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::{self, Libvirt, Xml};
@@ -243,7 +244,8 @@ impl Restore<'_> {
         match (is_kept, self.options.instant) {
             (false, _) => format!("{disk} shows the backup of {time}, until `lunfs disk delete`\n"),
             (_, true) => format!(
-                "{disk} is usable, as of {time}; `lunfs disk fill {disk}` waits for its data\n"
+                "{disk} is usable, as of {time}; {fill} waits for its data\n",
+                fill = advice!("lunfs disk fill {}", disk)
             ),
             _ if self.is_exact(stored) => format!("{disk} is restored, as of {time}\n"),
             _ => format!("{disk} is restored as far as possible, as of {time}\n"),

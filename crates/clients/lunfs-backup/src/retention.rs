@@ -24,6 +24,7 @@ use lunfs_pool::Unresolved;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::Repository;
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{errln, outln};
@@ -105,7 +106,12 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
         let said = Vec::from_iter(words.take(80)).join(" ");
         let waits =
             said.contains("already locked") && began.elapsed() < settings.options.retry_lock;
-        require!(waits, Failed, "`restic {}` has failed: {said}", verb[0]);
+        require!(
+            waits,
+            Failed,
+            "{restic} has failed: {said}",
+            restic = advice!("restic {}", verb[0])
+        );
         (began.elapsed() < LOCK_POLL).then(|| errln!("waiting: {said}"));
         std::thread::sleep(LOCK_POLL);
     }

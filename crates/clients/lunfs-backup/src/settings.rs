@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result};
 use lunfs_cli::backup::Common;
 use lunfs_client::failure::require;
+use lunfs_restic::backend::Location;
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
 use lunfs_sys::random_bytes;
@@ -116,9 +117,9 @@ impl Settings {
         if let Some(known) = self.variables.get() {
             return Ok(known.clone());
         }
-        let is_public = |location: &String| !(location.contains("://") && location.contains('@'));
+        let location = self.options.repo.as_deref().map(Location::parse).transpose()?;
         require!(
-            self.options.repo.iter().all(is_public),
+            !matches!(location, Some(Location::Rest { login: Some(_), .. })),
             Invalid,
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
         );

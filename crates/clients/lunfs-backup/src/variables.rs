@@ -1,7 +1,8 @@
 //! The variables that lead to a repository, and the files in which a machine keeps them.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{LazyLock, OnceLock};
@@ -10,7 +11,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::require;
-use lunfs_restic::backend::Access;
+use lunfs_restic::backend::{Access, Location};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
@@ -40,8 +41,23 @@ pub type Open = fn(&str, Access<'_>, &[u8]) -> Result<Repository>;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Variables(pub BTreeMap<String, String>);
 
+/// Reads a file of secrets, and closes it if all users can read it. A refusal would stop backups.
+fn read_secrets(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = fs::File::open(path)?;
+    let found = file.metadata()?;
+    if found.is_file() && found.mode() & 0o007 != 0 {
+        let shown = path.display();
+        match file.set_permissions(fs::Permissions::from_mode(found.mode() & 0o7770)) {
+            Ok(()) => errln!("{shown} has secrets, and was open to all users: it is closed now"),
+            Err(why) => errln!("{shown} has secrets, and cannot be closed to other users: {why}"),
+        }
+    }
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).map(|_| bytes)
+}
+
 fn parsed(path: &Path) -> Result<Parsed> {
-    let read = || match fs::read(path) {
+    let read = || match read_secrets(path) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(Parsed::default()),
         bytes => env_file::parse(&bytes?).context("save it as UTF-8"),
     };
@@ -94,8 +110,8 @@ impl Variables {
         let Variables(mut all) = self;
         for name in [REPOSITORY, PASSWORD] {
             if let Some(path) = all.remove(&format!("{name}_FILE")) {
-                let bytes =
-                    fs::read(base.join(&path)).with_context(|| format!("cannot read {path}"))?;
+                let bytes = read_secrets(&base.join(&path))
+                    .with_context(|| format!("cannot read {path}"))?;
                 let text = env_file::text(&bytes).with_context(|| format!("{path} is no text"))?;
                 all.insert(name.into(), text.trim().into());
                 let former = String::from_utf8(bytes).ok().filter(|_| name == PASSWORD);
@@ -116,8 +132,7 @@ impl Variables {
             );
         }
         let location = all.get_mut(REPOSITORY).expect("it is set");
-        let is_path = location.split_once(':').is_none_or(|(scheme, _)| scheme.contains('/'));
-        if let Some(path) = location.strip_prefix("local:").or(is_path.then_some(location)) {
+        if let Location::Directory(path) = Location::parse(location).context(REPOSITORY)? {
             *location = std::path::absolute(base.join(path))?.to_string_lossy().into();
         }
         Ok(Variables(all))
@@ -125,7 +140,7 @@ impl Variables {
 
     /// The location of the repository without its secrets.
     pub fn location(&self) -> String {
-        public(&self.0[REPOSITORY])
+        Location::parse(&self.0[REPOSITORY]).map(|it| as_target(&it.name())).unwrap_or_default()
     }
 
     /// Opens the repository for a guest.
@@ -154,13 +169,9 @@ impl Variables {
     }
 }
 
-/// A location without its secrets, as expectations have it.
-pub fn public(location: &str) -> String {
-    let public = match (location.split_once("://"), location.rsplit_once('@')) {
-        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
-        _ => location.into(),
-    };
-    public.trim_end_matches('/').into()
+/// The name of a repository as expectations have it.
+pub fn as_target(name: &str) -> String {
+    name.trim_end_matches('/').into()
 }
 
 /// Whether a repository is there, but has no key for the password.

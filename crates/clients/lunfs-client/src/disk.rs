@@ -56,8 +56,9 @@ fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
     if !error.is_reply(&ErrorKind::UnknownRequest) {
         return error.into();
     }
-    let why =
-        format!("the daemon of {0} is too old: run `lunfs restart {0}`", encode(&mount.point));
+    let point = encode(&mount.point);
+    let restart = lunfs_rules::advice!("lunfs restart {}", point);
+    let why = format!("the daemon of {point} is too old: run {restart}");
     refused(ErrorKind::UnknownRequest, why)
 }
 

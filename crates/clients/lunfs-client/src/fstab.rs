@@ -18,8 +18,15 @@ pub struct Entry {
     pub point: PathBuf,
     /// It has the type of lunfs.
     pub is_volume: bool,
-    /// It is mounted at boot.
-    pub is_automatic: bool,
+    /// Its options, with their commas.
+    pub options: String,
+}
+
+impl Entry {
+    /// Whether it is mounted at boot.
+    pub fn is_automatic(&self) -> bool {
+        !self.options.split(',').any(|option| matches!(option, "noauto" | "x-systemd.automount"))
+    }
 }
 
 /// A path as a field of an fstab.
@@ -46,11 +53,12 @@ pub fn points(path: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
 }
 
 fn points_of(entries: Vec<Entry>) -> Vec<PathBuf> {
-    let wanted = entries.into_iter().filter(|entry| entry.is_volume && entry.is_automatic);
+    let wanted = entries.into_iter().filter(|entry| entry.is_volume && entry.is_automatic());
     wanted.map(|entry| entry.point).collect()
 }
 
-fn entry(line: &str) -> Option<Entry> {
+/// The entry in a line, unless that is a comment or incomplete.
+pub fn entry(line: &str) -> Option<Entry> {
     let path = |field: &str| {
         decode(&field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")).into()
     };
@@ -58,9 +66,7 @@ fn entry(line: &str) -> Option<Entry> {
     let source = fields.next().filter(|source| !source.starts_with('#')).map(path)?;
     let point = fields.next().map(path)?;
     let is_volume = matches!(fields.next()?, "lunfs" | "fuse.lunfs");
-    let mut options = fields.next().unwrap_or_default().split(',');
-    let is_automatic = !options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
-    Some(Entry { source, point, is_volume, is_automatic })
+    Some(Entry { source, point, is_volume, options: fields.next().unwrap_or_default().into() })
 }
 
 #[cfg(test)]

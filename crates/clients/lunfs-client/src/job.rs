@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::{Call, ErrorKind, request};
+use lunfs_rules::advice;
 use lunfs_sys::run::jobs::saved_job;
 use lunfs_sys::text::encode;
 use lunfs_sys::{HostError, Mount, Signals};
@@ -56,8 +57,8 @@ pub fn explain_if_too_old(mount: &Mount, error: anyhow::Error) -> anyhow::Error 
     let point = location::shown(&mount.point);
     refusal!(
         UnknownRequest,
-        "the daemon of {point} is too old for this job; nothing was done. `lunfs restart {point}` \
-         replaces it"
+        "the daemon of {point} is too old for this job; nothing was done. {restart} replaces it",
+        restart = advice!("lunfs restart {}", point)
     )
 }
 
@@ -223,14 +224,17 @@ pub fn after_failure(mount: &Mount, job: Job, error: &HostError, silence: Durati
     match saved_job(id) {
         Some(saved) if saved.has_ended() => Ok(saved),
         None if is_gone => Err(CouldNotRun(format!(
-            "the daemon of {job} has ended; `lunfs job info {id}` as root tells its outcome"
+            "the daemon of {job} has ended; {info} as root tells its outcome",
+            info = advice!("lunfs job info {}", id)
         ))
         .into()),
         _ if silence < SILENCE_TIMEOUT => Ok(job),
         _ => Err(CouldNotRun(format!(
             "the daemon of {point} has not responded for {} s; its log shows what it waits for, \
-             and `lunfs unmount --force {point}` ends it. `lunfs job wait {id}` waits again",
-            silence.as_secs()
+             and {force} ends it. {wait} waits again",
+            silence.as_secs(),
+            force = advice!("lunfs unmount --force {}", point),
+            wait = advice!("lunfs job wait {}", id)
         ))
         .into()),
     }

@@ -23,6 +23,7 @@ use lunfs_pool::{Member, tree};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
+use lunfs_vm::census;
 
 use crate::checks::hosts_without;
 use crate::queue::{Manual, Move, Queue};
@@ -72,6 +73,15 @@ pub fn ends(source: &Path, to: &Path, new: PathBuf) -> Result<[PathBuf; 2]> {
     Ok([old, new])
 }
 
+/// Whether a VM of any machine has the disk by its present path, and so needs a link there.
+fn is_named_by_vm(disk: &Disk) -> Result<bool> {
+    let (survey, _unpublished) = census::refresh()?;
+    let elsewhere = survey.others.iter().flat_map(|(_, other)| &other.vms);
+    let mut all = survey.own.iter().chain(elsewhere);
+    // A needless link does no harm.
+    Ok(all.any(|vm| vm.is_unreadable || vm.files.contains(&disk.shown())))
+}
+
 /// Moves a disk, or finishes that.
 pub fn run(source: &Disk, to: &Disk, limits: Limits, options: &Options) -> Result<Summary> {
     let order = Order::of(source, to)?;
@@ -83,6 +93,9 @@ pub fn run(source: &Disk, to: &Disk, limits: Limits, options: &Options) -> Resul
             let change =
                 if keeps_name { Change::Move { is_forced: false } } else { Change::Removal };
             backing::ensure_unneeded(source, change)?;
+        }
+        if !keeps_name && is_named_by_vm(source)? {
+            relocate::note_linked(source)?;
         }
         // Before the first snapshot: after a crash, only the entry tells that the move is orphaned.
         order.iter().try_for_each(Order::store)

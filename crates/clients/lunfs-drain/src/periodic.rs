@@ -41,6 +41,9 @@ fn pass_and_plan(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Resul
     // Before a new plan, which takes time: a guest may wait for the end of a move.
     let mut pass = worker.pass(pool)?;
     let pool = &pool.reload()?;
+    for name in lunfs_pool::duplicates::examine_again(pool)? {
+        errln!("several members have {}", shown(&pool.path(&name)));
+    }
     let has_emptied_queues = !pass.done.is_empty() && pass.pending.is_empty();
     report.moved.append(&mut pass.done);
     if pool.members.iter().all(is_writable) {

@@ -9,6 +9,7 @@ use lunfs_api::record;
 use lunfs_client::failure::refuse;
 use lunfs_pool::verdict::LEFT;
 use lunfs_pool::{Member, Pool, tree};
+use lunfs_rules::advice;
 use lunfs_sys::text::encode;
 
 use crate::Tenants;
@@ -74,9 +75,10 @@ pub fn prepare_removal(pool: &Pool, member: &Member, tenants: Tenants) -> Result
     files.retain(|(name, found)| !found.is_dir() && !is_replaced(name, found));
     let why = match (files.first(), besides_files(pool, member, tenants)?.first()) {
         (Some((name, _)), _) => format!(
-            "{point} still has files ({}, such as {}): run `lunfs pool drain {point}`",
+            "{point} still has files ({}, such as {}): run {drain}",
             files.len(),
-            encode(name)
+            encode(name),
+            drain = advice!("lunfs pool drain {}", point)
         ),
         (_, Some(Obstacle { path, why })) => format!("{path}: {why}"),
         _ => return keep_directories(pool, member),

@@ -11,11 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::location::mounted_at;
+use lunfs_rules::advice;
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::{Mode, Outcome};
 use lunfs_rules::ha::records::{Needs, Table, Wanted, Workload};
 use lunfs_rules::ha::rehoming::NewHome;
-use lunfs_rules::quoted;
 use lunfs_sys::text::decode;
 use lunfs_vm::libvirt::{Domain, Xml};
 
@@ -76,8 +76,8 @@ pub(crate) fn refusal(name: &str, stored: &Definition, needs: &Needs) -> Option<
     stored.refusal(name).or_else(|| {
         let device = needs.unfenced.first().filter(|_| needs.allows_unfenced == Some(false))?;
         Some(format!(
-            "nothing fences {device}; allow it with `lunfs ha add {} --unfenced-devices`",
-            quoted(name)
+            "nothing fences {device}; allow it with {add}",
+            add = advice!("lunfs ha add {} --unfenced-devices", name)
         ))
     })
 }
@@ -87,8 +87,8 @@ pub(crate) fn refusal(name: &str, stored: &Definition, needs: &Needs) -> Option<
 pub(crate) fn missing_state(name: &str, needs: &Needs) -> Option<Cause> {
     let file = needs.required_state().find(|file| !Path::new(&decode(file)).exists())?;
     let text = format!(
-        "this machine lacks its state {file}; `lunfs ha add {} --local-state` starts it without",
-        quoted(name)
+        "this machine lacks its state {file}; {add} starts it without",
+        add = advice!("lunfs ha add {} --local-state", name)
     );
     Some(Cause::new(Kind::NoFile, text))
 }
@@ -114,9 +114,9 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
         "restore" if workload_of(&site, &domain, &xml)?.is_some() => refuse!(
             Invalid,
             "{name} is under HA, and may have run elsewhere since its memory was saved; run \
-             `lunfs ha start {}`. {}",
-            quoted(name),
-            domain.how_to_discard_save()
+             {start}. {}",
+            domain.how_to_discard_save(),
+            start = advice!("lunfs ha start {}", name)
         ),
         "release" => {
             tickets(&site, &domain)?.iter().try_for_each(|ticket| release(&site, ticket, call))
@@ -170,9 +170,9 @@ fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     require!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
         Invalid,
-        "{name} is under HA as {old}, and this definition may have old disks; run `lunfs ha start \
-         {}`. docs/ha.md says how to rename a workload",
-        quoted(&old)
+        "{name} is under HA as {old}, and this definition may have old disks; run {start}. \
+         docs/ha.md says how to rename a workload",
+        start = advice!("lunfs ha start {}", old)
     );
     Ok(())
 }
@@ -200,8 +200,8 @@ fn workload_of(site: &Site, domain: &Domain, xml: &Xml<'_>) -> Result<Option<Wor
         xml.disks().values().all(|chain| !images.contains(&chain[0])),
         Invalid,
         "{name} has a disk of the workload {name}, but not its UUID; undefine it here, and run \
-         `lunfs ha start {}`",
-        quoted(name)
+         {start}",
+        start = advice!("lunfs ha start {}", name)
     );
     Ok(None)
 }
@@ -232,8 +232,8 @@ impl Start<'_> {
         require!(
             is_incoming || self.workload.wanted == Wanted::Started,
             Invalid,
-            "{name} is under HA, and is to be stopped; start it with `lunfs ha start {}`",
-            quoted(name)
+            "{name} is under HA, and is to be stopped; start it with {start}",
+            start = advice!("lunfs ha start {}", name)
         );
         let claim = self.take_lock(last, is_incoming)?;
         let started = || {

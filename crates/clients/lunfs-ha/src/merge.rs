@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files;
+use lunfs_rules::advice;
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
 use lunfs_rules::ha::lock::{Entry, Record};
-use lunfs_rules::quoted;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_vm::libvirt::{self, Domain, Xml};
 
@@ -342,11 +342,12 @@ pub(crate) fn admit(domain: &Domain, stored: &Definition, starting: &Xml<'_>) ->
         Err(Refusal::Disk(target)) => format!("has another disk as {target}"),
         Err(Refusal::Outdated) => "may be older".into(),
     };
-    let word = quoted(name);
     refuse!(
         Invalid,
         "{name} is under HA, and its definition on this machine {why} than the stored one; start \
-         that with `lunfs ha start {word}`, or replace it with `lunfs ha add --redefine {word}`"
+         that with {start}, or replace it with {add}",
+        start = advice!("lunfs ha start {}", name),
+        add = advice!("lunfs ha add --redefine {}", name)
     )
 }
 

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use lunfs_drain::remains::Obstacle;
 use lunfs_pool::{Member, Pool};
+use lunfs_rules::advice;
 use lunfs_sys::text::encode;
 
 use crate::site::Site;
@@ -15,7 +16,7 @@ pub fn obstacles(pool: &Pool, member: &Member) -> Result<Vec<Obstacle>> {
     let successor =
         pool.members.iter().find(|other| !other.is_draining && other.volume != member.volume);
     let successor = successor.map_or("NEW".into(), |other| encode(&other.point));
-    let remedy = format!("`lunfs ha move-records --volume {point} {successor}`");
+    let remedy = advice!("lunfs ha move-records --volume {} {}", point, successor).to_string();
     let workloads = site.table()?.workloads.into_keys();
     let leaving = site.catalog()?.new_home.unwrap_or_default().leaving;
     let workloads = Vec::from_iter(workloads.chain(leaving.into_keys()));

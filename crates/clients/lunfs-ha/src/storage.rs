@@ -43,6 +43,8 @@ pub struct Storage {
     variables: Option<String>,
     /// The file or the device of its TPM.
     tpm: Option<String>,
+    /// The files that its guest writes as disks.
+    written: BTreeSet<String>,
     /// The definition of one of its pools cannot be read.
     has_unread_pool: bool,
 }
@@ -91,6 +93,12 @@ fn name_in_pool(file: &str, known: &Needs) -> Option<PathBuf> {
         .then(|| named.pool.path(&named.name))
 }
 
+/// Whether a file is on a file system that other machines mount too, and that is not lunfs.
+fn is_on_server(file: &str) -> Result<bool> {
+    let mount = mount_of(&resolve::without_links(file.as_ref())?)?;
+    Ok(mount.is_some_and(|mount| SHARED_FILE_SYSTEMS.contains(&&*mount.kind)))
+}
+
 /// Whether each machine has its own file at a path. After an error, that stays as it was known.
 fn is_local(file: &str, known: &Needs) -> bool {
     let was_local = [&known.local_variables, &known.local_tpm].contains(&&Some(encode(file)));
@@ -102,8 +110,7 @@ fn is_local(file: &str, known: &Needs) -> bool {
         if point_of(file)?.is_some() || name_in_pool(file, known).is_some() {
             return Ok(false);
         }
-        let mount = mount_of(&resolve::without_links(file.as_ref())?)?;
-        anyhow::Ok(mount.is_none_or(|mount| !SHARED_FILE_SYSTEMS.contains(&&*mount.kind)))
+        anyhow::Ok(!is_on_server(file)?)
     };
     find().unwrap_or(was_local)
 }
@@ -159,6 +166,9 @@ impl Storage {
         }
         if matches!(file.role, Role::Disk | Role::Backing) {
             self.disks.insert(path.into());
+        }
+        if file.is_written {
+            self.written.insert(path.into());
         }
         if let Some((pool, volume)) = &file.stored_as {
             let prefix = if is_exported { FILE_EXPORTS } else { "" };
@@ -219,6 +229,11 @@ impl Storage {
             let found = point_of(file).inspect_err(|_| has_gaps = true).ok().flatten();
             let Some(point) = found.map(encode).or(known.cloned()) else {
                 new.local.extend(is_required.then(|| encode(file)));
+                // After an error, it stays as it was known.
+                let is_shared = || is_on_server(file).unwrap_or(old.unfenced.contains(file));
+                if self.written.contains(file) && is_shared() {
+                    new.unfenced.insert(file.clone());
+                }
                 continue;
             };
             // Such a path lets a later pool stand in for its volume.

@@ -4,8 +4,9 @@
 use anyhow::{Context, Result};
 use lunfs_client::failure::require;
 use lunfs_client::records;
+use lunfs_rules::Stored;
+use lunfs_rules::advice;
 use lunfs_rules::ha::records::{Catalog, Table, Workload};
-use lunfs_rules::{Stored, quoted};
 use lunfs_sys::text::hex;
 use lunfs_vm::libvirt::{Domain, Xml};
 use serde::{Deserialize, Serialize};
@@ -124,12 +125,13 @@ impl Definition {
 
     /// Why it must not start, and the remedy.
     pub fn refusal(&self, name: &str) -> Option<String> {
-        let name = quoted(name);
         Some(format!(
             "it may have switched to another disk when it last ended, in {}. If it has not, run \
-             `lunfs ha start --force {name}`; otherwise put that disk into the XML of `lunfs ha \
-             show {name}`, define that, and run `lunfs ha add --redefine {name}`",
-            self.doubt.as_ref()?
+             {force}; otherwise put that disk into the XML of {show}, define that, and run {add}",
+            self.doubt.as_ref()?,
+            force = advice!("lunfs ha start --force {}", name),
+            show = advice!("lunfs ha show {}", name),
+            add = advice!("lunfs ha add --redefine {}", name)
         ))
     }
 }

@@ -1,6 +1,7 @@
 //! The problems of damaged metadata and data.
 
 use lunfs_api::watch::{Damage, Status};
+use lunfs_rules::advice;
 use lunfs_terminal::time::duration;
 
 use crate::problem::{Level, Problem};
@@ -23,15 +24,19 @@ fn of_scrub(point: &str, status: &Status) -> Vec<Problem> {
         |code, what: String, advice: String| all.push(Level::Critical.problem(code, what, advice));
     for finding in &scrub.findings {
         let advice = format!(
-            "run `lunfs backup mend {point}/{}`, or send a replica its next stream. `lunfs scrub \
-             --accept {point}` keeps the damage for good",
-            finding.disk
+            "run {mend}, or send a replica its next stream. {scrub} keeps the damage for good",
+            mend = advice!("lunfs backup mend {}/{}", point, finding.disk),
+            scrub = advice!("lunfs scrub --accept {}", point)
         );
         add("scrub_data", finding.describe(point), advice);
     }
     if scrub.damaged_ranges > scrub.findings.len() as u64 {
         let what = format!("a scrub has found damaged ranges, {} in all", scrub.damaged_ranges);
-        add("scrub_data", what, format!("`lunfs scrub {point}` lists them"));
+        add(
+            "scrub_data",
+            what,
+            format!("{scrub} lists them", scrub = advice!("lunfs scrub {}", point)),
+        );
     }
     if scrub.metadata_errors > 0 {
         let what =
@@ -46,7 +51,8 @@ fn of_repair(point: &str, status: &Status) -> Option<Problem> {
     let what = format!("data was lost in a repair {}", ago(status.repaired_ms?, status));
     let advice = format!(
         "see {point}/lost+found and the report of the repair, mend or restore what it names, and \
-         then run `lunfs scrub --accept {point}`"
+         then run {scrub}",
+        scrub = advice!("lunfs scrub --accept {}", point)
     );
     Some(Level::Warning.problem("repaired", what, advice))
 }

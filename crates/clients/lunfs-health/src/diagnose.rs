@@ -7,6 +7,7 @@ use lunfs_api::reply::{
     Reserved,
 };
 use lunfs_api::watch::Status;
+use lunfs_rules::advice;
 use lunfs_rules::rejoin::STABLE;
 use lunfs_sys::run::rejoin::{Rejoin, synced_data};
 
@@ -29,13 +30,19 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
         Observation::NotMounted => Level::Critical.problem(
             "not_mounted",
             "no lunfs volume is mounted there",
-            format!("mount it; if it is in /etc/fstab, with `mount {point}`"),
+            format!(
+                "mount it; if it is in /etc/fstab, with {mount}",
+                mount = advice!("mount {}", point)
+            ),
         ),
         Observation::Sealed => Level::Critical.problem(
             "not_mounted",
             "no lunfs volume is mounted there, and an interrupted restart has left the directory \
              immutable",
-            format!("mount it, which ends that; or run `chattr -i {point}`"),
+            format!(
+                "mount it, which ends that; or run {chattr}",
+                chattr = advice!("chattr -i {}", point)
+            ),
         ),
         Observation::Awaited(state) => of_awaited_mount(point, state),
         Observation::Dead(cause, rejoin) => of_dead_mount(point, cause.as_deref(), rejoin.as_ref()),
@@ -43,8 +50,8 @@ pub fn diagnose(point: &str, observation: &Observation) -> Vec<Problem> {
             "daemon_hung",
             "its daemon does not respond; other hosts will take it over",
             format!(
-                "check whether the process is stopped or the machine overloaded; `lunfs unmount \
-                 --force {point}` ends it"
+                "check whether the process is stopped or the machine overloaded; {force} ends it",
+                force = advice!("lunfs unmount --force {}", point)
             ),
         ),
         Observation::Unreachable(why) => {
@@ -58,10 +65,13 @@ fn of_awaited_mount(point: &str, state: &Rejoin) -> Problem {
     let advice = match state {
         Rejoin::Waiting(_) => format!(
             "if an error is named, fix that; otherwise {CHECK_STORAGE}. After a change of \
-             /etc/fstab, run `systemctl daemon-reload`. `lunfs unmount {point}` ends the wait"
+             /etc/fstab, run `systemctl daemon-reload`. {unmount} ends the wait",
+            unmount = advice!("lunfs unmount {}", point)
         ),
-        Rejoin::Refused(refusal) => format!("{}. Then run `mount {point}`", refusal.advice()),
-        _ => format!("read {LOG}, then run `mount {point}`"),
+        Rejoin::Refused(refusal) => {
+            format!("{}. Then run {mount}", refusal.advice(), mount = advice!("mount {}", point))
+        }
+        _ => format!("read {LOG}, then run {mount}", mount = advice!("mount {}", point)),
     };
     Level::Critical.problem("not_mounted", state.without_mount(), advice)
 }
@@ -74,13 +84,20 @@ fn of_dead_mount(point: &str, cause: Option<&str>, rejoin: Option<&Rejoin>) -> P
     };
     let advice = match rejoin {
         Some(Rejoin::Waiting(_)) => {
-            format!("wait, or {CHECK_STORAGE}; `lunfs unmount {point}` ends the wait")
+            format!(
+                "wait, or {CHECK_STORAGE}; {unmount} ends the wait",
+                unmount = advice!("lunfs unmount {}", point)
+            )
         }
         Some(Rejoin::Refused(refusal)) => format!(
-            "{}. Then run `lunfs unmount {point}`, and mount and export again",
-            refusal.advice()
+            "{}. Then run {unmount}, and mount and export again",
+            refusal.advice(),
+            unmount = advice!("lunfs unmount {}", point)
         ),
-        _ => format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
+        _ => format!(
+            "read {LOG}, run {unmount}, then mount and export again",
+            unmount = advice!("lunfs unmount {}", point)
+        ),
     };
     Level::Critical.problem("dead_mount", what, advice)
 }
@@ -184,7 +201,10 @@ fn of_daemon(point: &str, Facts { info, failure, paths, watch, .. }: &Facts) -> 
         return Some(Level::Critical.problem(
             "stopped",
             format!("this host has stopped writing: {why}"),
-            format!("read {LOG}, run `lunfs unmount {point}`, then mount and export again"),
+            format!(
+                "read {LOG}, run {unmount}, then mount and export again",
+                unmount = advice!("lunfs unmount {}", point)
+            ),
         ));
     }
     if mount.is_some_and(|mount| mount.lease_expired) {
@@ -278,7 +298,10 @@ fn of_kept_claims(point: &str, counters: &Counters) -> Option<Problem> {
         Level::Critical.problem(
             "takeover_stuck",
             "a write failed while this host took over another, whose files stay locked",
-            format!("fix the storage, then `lunfs unmount {point}`: another host recovers both"),
+            format!(
+                "fix the storage, then {unmount}: another host recovers both",
+                unmount = advice!("lunfs unmount {}", point)
+            ),
         )
     })
 }
@@ -372,7 +395,10 @@ fn takeover_failure(failure: &ClaimFailure) -> Option<(&'static str, String)> {
 }
 
 fn free_space(point: &str) -> String {
-    format!("delete or move disks and snapshots; `lunfs disk list {point}` shows their space")
+    format!(
+        "delete or move disks and snapshots; {list} shows their space",
+        list = advice!("lunfs disk list {}", point)
+    )
 }
 
 fn of_exports(point: &str, exports: &[Export]) -> Option<Problem> {
@@ -417,7 +443,10 @@ fn of_version(point: &str, mount: &MountState) -> Option<Problem> {
         Level::Warning.problem(
             "daemon_outdated",
             "its daemon runs an older program than the installed one",
-            format!("run `lunfs restart {point}`; it says what stands in its way"),
+            format!(
+                "run {restart}; it says what stands in its way",
+                restart = advice!("lunfs restart {}", point)
+            ),
         )
     })
 }

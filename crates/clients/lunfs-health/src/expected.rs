@@ -3,6 +3,7 @@
 use lunfs_api::backup::Finding;
 use lunfs_api::record;
 use lunfs_api::watchlist::{Expectation, Routine, Subject};
+use lunfs_rules::advice;
 use lunfs_terminal::time::duration;
 
 use crate::problem::{Level, Problem};
@@ -127,26 +128,22 @@ impl ExpectedRow {
             None if self.is_problem() => (overdue, format!("{work} is overdue: {age}")),
             None => return None,
         };
-        let word = quoted(if *kind == Routine::Scrub { point } else { name });
-        let to =
-            if target.is_empty() { String::new() } else { format!(" --to {}", quoted(target)) };
-        let advice = format!(
-            "{remedy}. If it is no longer wanted, run `lunfs expect remove {kind} {word}{to}`"
-        );
+        let name = if *kind == Routine::Scrub { point } else { name };
+        let remove = match target.is_empty() {
+            true => advice!("lunfs expect remove {} {}", kind, name),
+            false => advice!("lunfs expect remove {} {} --to {}", kind, name, target),
+        };
+        let advice = format!("{remedy}. If it is no longer wanted, run {remove}");
         Some(Level::Warning.problem(code, what, advice).about(&work))
     }
 }
 
 fn retry(unit: &str) -> String {
-    format!("see `journalctl -u lunfs-{unit}`; `systemctl start lunfs-{unit}` tries again")
-}
-
-/// A word for a shell.
-fn quoted(word: &str) -> String {
-    match word.chars().all(|c| c.is_ascii_alphanumeric() || "/@:,.-_+".contains(c)) {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    format!(
+        "see {journalctl}; {systemctl} tries again",
+        journalctl = advice!("journalctl -u lunfs-{}", unit),
+        systemctl = advice!("systemctl start lunfs-{}", unit)
+    )
 }
 
 #[cfg(test)]

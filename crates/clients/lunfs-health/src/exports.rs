@@ -1,6 +1,7 @@
 //! The problems of exports: their states, and lines of the lists that have no export.
 
 use lunfs_api::reply::{Export, ExportState};
+use lunfs_rules::advice;
 use lunfs_rules::vm_files::is_medium;
 
 use crate::facts::{Disagreements, Facts};
@@ -51,7 +52,10 @@ fn of_unserved(paths: &[String]) -> Option<Problem> {
 
 fn of_state(export: &Export) -> Option<Problem> {
     let socket = &export.socket;
-    let again = format!("stop its clients, run `lunfs unexport {socket}`, and export it again");
+    let again = format!(
+        "stop its clients, run {unexport}, and export it again",
+        unexport = advice!("lunfs unexport {}", socket)
+    );
     let (level, code, what, advice) = match export.state.as_ref()? {
         ExportState::Ok => return None,
         // A drain renames the original of a medium under its readers.
@@ -75,8 +79,9 @@ fn of_state(export: &Export) -> Option<Problem> {
             "export_deleted",
             "serves a deleted file, and refuses new clients",
             format!(
-                "its data ends with the export: copy it from within a running VM, then run `lunfs \
-                 unexport {socket}`"
+                "its data ends with the export: copy it from within a running VM, then run \
+                 {unexport}",
+                unexport = advice!("lunfs unexport {}", socket)
             ),
         ),
         ExportState::SnapshotDeleted => {

@@ -1,6 +1,7 @@
 //! The problems of a mount's pool.
 
 use lunfs_pool::watched::Watched;
+use lunfs_rules::advice;
 
 use crate::problem::{Level, Problem};
 
@@ -24,11 +25,17 @@ pub fn examine(
                 code: "member_missing",
                 subject: at.clone(),
                 what: format!("the member {at} {how}, so the pool {pool} takes no new disks"),
-                advice: format!("mount it; if it is lost, run `lunfs pool remove --force {at}`"),
+                advice: format!(
+                    "mount it; if it is lost, run {force}",
+                    force = advice!("lunfs pool remove --force {}", at)
+                ),
             });
         } else if at != point && down.contains(at) {
             let what = format!("the member {at} is down, so the pool {pool} takes no new disks");
-            let advice = format!("`lunfs status {at}` says why, and what to do");
+            let advice = format!(
+                "{status} says why, and what to do",
+                status = advice!("lunfs status {}", at)
+            );
             all.push(Level::Critical.problem("member_missing", what, advice).about(at));
         } else if at == point && member.is_split {
             all.push(Problem {
@@ -38,11 +45,22 @@ pub fn examine(
                 what: format!("members of the pool {pool} have removed each other: no VM starts"),
                 advice: "give up one side with `lunfs pool remove --force`".into(),
             });
+        } else if at == point && member.duplicates > 0 {
+            let what = format!(
+                "names that several members of the pool {pool} have: {}",
+                member.duplicates
+            );
+            let advice = "`lunfs pool work` lists them: rename or delete the outdated file of each";
+            all.push(Level::Critical.problem("names_duplicate", what, advice).about(at));
         } else if at == point && blocked > 0 {
             let advice = match member.is_draining {
-                true => format!("run `lunfs pool drain {at}` again, which says why, or add --undo"),
+                true => format!(
+                    "run {drain} again, which says why, or add --undo",
+                    drain = advice!("lunfs pool drain {}", at)
+                ),
                 false => format!(
-                    "`lunfs pool work` says why; `lunfs pool balance {pool} --undo` ends a balance"
+                    "`lunfs pool work` says why; {balance} ends a balance",
+                    balance = advice!("lunfs pool balance {} --undo", pool)
                 ),
             };
             all.push(Problem {

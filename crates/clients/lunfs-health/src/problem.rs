@@ -110,7 +110,8 @@ record! {
         /// `guest_held`, `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`,
         /// `pin_unused`;
         /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
-        /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`;
+        /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`,
+        /// `names_duplicate`; Proxmox VE: `storage_missing`;
         /// named locks: `lock_frozen`, `ha_unreadable`, and the codes of `ha status`.
         pub code: String,
         /// What is wrong, for people.

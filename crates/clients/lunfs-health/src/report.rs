@@ -118,7 +118,8 @@ fn of_machine(local: &Local) -> impl Iterator<Item = Problem> {
             "free space there, or enlarge it with `mount -o remount,size=`",
         )
     });
-    unreadable.chain(full).chain(exports::of_unserved_sockets(&local.unserved))
+    let unserved = exports::of_unserved_sockets(&local.unserved);
+    unreadable.chain(full).chain(unserved).chain(crate::vms::of_missing_storages(&local.vms))
 }
 
 /// Each daemon reports the hooks of the whole machine.

@@ -1,6 +1,6 @@
 //! The table of VMs: what the machines have published, joined with HA and with the expectations.
 //!
-//! A VM that nothing protects is no problem, so this changes no level.
+//! A VM that nothing protects is no problem, so the table changes no level.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,7 @@ use lunfs_rules::census::{KnownVm, Survey};
 use lunfs_terminal::time::duration;
 
 use crate::expected::ExpectedRow;
+use crate::problem::{Level, Problem};
 use crate::report::{Diagnosis, Report};
 
 /// A timer reads the records of the other machines every minute.
@@ -95,7 +96,9 @@ fn sightings<'s>(reports: &'s [Report], survey: &'s Survey, is_fresh: bool) -> V
     }
     let here = (own.first().copied().unwrap_or_default(), (true, &survey.own));
     let of_machine = |(host, (is_current, vms)): (&'s str, (bool, &'s Vec<KnownVm>))| {
-        let on_volumes = vms.iter().filter(|vm| !vm.attachments.is_empty() || vm.is_unreadable);
+        let on_volumes = vms.iter().filter(|vm| {
+            !vm.attachments.is_empty() || vm.is_unreadable || !vm.missing_storages.is_empty()
+        });
         on_volumes.map(move |vm| Sighting { host, is_current, vm })
     };
     [here].into_iter().chain(machines).flat_map(of_machine).collect()
@@ -185,6 +188,19 @@ fn notes(reports: &[Report], survey: &Survey, now_ms: u64) -> Vec<String> {
         _ => {}
     }
     notes
+}
+
+/// A node of Proxmox VE without the plugin drops its storages from the list of the cluster.
+pub(crate) fn of_missing_storages(survey: &Survey) -> Vec<Problem> {
+    let problem = |storage: &String| {
+        let what = format!(
+            "Proxmox VE lacks the storage {storage}: its VMs cannot start, and get no backups"
+        );
+        let advice = "if it was on lunfs, install lunfs on all nodes, and repeat `lunfs setup`";
+        Level::Critical.problem("storage_missing", what, advice).about(storage)
+    };
+    let missing = BTreeSet::from_iter(survey.own.iter().flat_map(|vm| &vm.missing_storages));
+    missing.into_iter().map(problem).collect()
 }
 
 impl Diagnosis {

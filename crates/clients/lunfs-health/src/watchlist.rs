@@ -3,6 +3,7 @@
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Job, JobKind, JobState};
 use lunfs_api::watchlist::{DiskCondition, Expectation, FailedJob, Routine, Watchlist};
+use lunfs_rules::advice;
 
 use crate::facts::Facts;
 use crate::problem::{Level, Problem};
@@ -44,7 +45,10 @@ fn of_older_daemon(job: &Job) -> Option<Problem> {
     let has_failed =
         matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
     (is_lost || has_failed).then(|| {
-        let advice = format!("`lunfs job info {}` says what is left, and what to do", job.id);
+        let advice = format!(
+            "{info} says what is left, and what to do",
+            info = advice!("lunfs job info {}", job.id)
+        );
         Level::Warning.problem("job_failed", format!("{job} has ended as {}", job.state), advice)
     })
 }
@@ -60,8 +64,9 @@ fn of_job(point: &str, FailedJob { id, kind, path, host, result, .. }: &FailedJo
         let disk = disk.unwrap_or_else(|| "a disk".into());
         let what = format!("the data of {disk} does not arrive on host {host}{why}");
         let advice = format!(
-            "see `lunfs status` there, or run `lunfs disk fill`; if the disk is gone, run `lunfs \
-             job dismiss {id}`"
+            "see `lunfs status` there, or run `lunfs disk fill`; if the disk is gone, run \
+             {dismiss}",
+            dismiss = advice!("lunfs job dismiss {}", id)
         );
         Level::Warning.problem("fill_stalled", what, advice)
     } else {
@@ -70,7 +75,7 @@ fn of_job(point: &str, FailedJob { id, kind, path, host, result, .. }: &FailedJo
         Level::Warning.problem(
             "job_failed",
             what,
-            format!("repeat it, or run `lunfs job dismiss {id}`"),
+            format!("repeat it, or run {dismiss}", dismiss = advice!("lunfs job dismiss {}", id)),
         )
     };
     problem.about(id)
@@ -85,8 +90,10 @@ fn of_disk(point: &str, disk: &DiskCondition) -> impl Iterator<Item = Problem> {
     let long = disk.long_chain.map(|layers| {
         let what =
             format!("{name} builds on {layers} snapshots and clones, and takes none beyond 1024");
-        let advice =
-            format!("delete some with `lunfs snapshot prune {word}`, or its backups will fail");
+        let advice = format!(
+            "delete some with {prune}, or its backups will fail",
+            prune = advice!("lunfs snapshot prune {}", word)
+        );
         Level::Warning.problem("chain_long", what, advice).about(name)
     });
     let short = disk.is_short.then(|| {
@@ -95,8 +102,9 @@ fn of_disk(point: &str, disk: &DiskCondition) -> impl Iterator<Item = Problem> {
              full volume"
         );
         let advice = format!(
-            "free space and run `lunfs disk provision {word} thick` on the host of its VM, which \
-             takes its size again; or delete its snapshots, or make it `thin`"
+            "free space and run {provision} on the host of its VM, which takes its size again; or \
+             delete its snapshots, or make it `thin`",
+            provision = advice!("lunfs disk provision {} thick", word)
         );
         Level::Warning.problem("disk_short", what, advice).about(name)
     });
@@ -106,8 +114,10 @@ fn of_disk(point: &str, disk: &DiskCondition) -> impl Iterator<Item = Problem> {
 fn of_invalid(point: &str, list: &Watchlist) -> Option<Problem> {
     (list.invalid > 0).then(|| {
         let what = format!("{} entries of the volume's watchlist cannot be read", list.invalid);
-        let advice =
-            format!("upgrade this machine; `getfattr -dm- {point}/.lunfs/watchlist` shows them");
+        let advice = format!(
+            "upgrade this machine; {getfattr} shows them",
+            getfattr = advice!("getfattr -dm- {}/.lunfs/watchlist", point)
+        );
         Level::Unknown.problem("query_failed", what, advice)
     })
 }

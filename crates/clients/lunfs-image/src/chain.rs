@@ -168,7 +168,8 @@ impl Graph {
         Ok(node)
     }
 
-    fn layer(&mut self, file: ImageFile, driver: &str, depth: usize) -> Result<Value> {
+    fn layer(&mut self, mut file: ImageFile, driver: &str, depth: usize) -> Result<Value> {
+        file.is_guessed &= !is_named_as(&file.shown, driver);
         ensure!(depth < LAYERS_MAX, "the backing chain has more than {LAYERS_MAX} images");
         match driver {
             "qcow2" | "qcow" | "qed" => self.qcow(file, driver, depth),
@@ -315,11 +316,11 @@ impl Graph {
             )));
         }
         let is_trusted = matches!(self.scope, Scope::Trusted);
-        if owner.is_guessed && owner_shown.to_ascii_lowercase().ends_with(".raw") && !is_trusted {
+        if owner.is_guessed && !is_trusted {
             bail!(
-                "{owner_shown} is named .raw but has an image header that refers to {shown}. A \
-                 guest can write such a header. If it is a raw disk, add --from-format raw; \
-                 otherwise rename it"
+                "{owner_shown} has an image header that refers to {shown}, and a guest can write \
+                 such a header. If it is a raw disk, add --from-format raw. Otherwise name its \
+                 format by that option, or by an extension such as .qcow2"
             );
         }
         let trust = "This could expose a file of this server to the guest. If you trust the \
@@ -344,6 +345,13 @@ impl Graph {
             }
         }
     }
+}
+
+/// Whether the extension of a file says this format.
+fn is_named_as(name: &str, driver: &str) -> bool {
+    let extension = Path::new(name).extension().unwrap_or_default();
+    extension.eq_ignore_ascii_case(driver)
+        || driver == "qcow2" && extension.eq_ignore_ascii_case("qcow")
 }
 
 /// Finds a file in the first directory that has it. A failed lookup ends the search, since a later

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_client::location;
+use lunfs_rules::advice;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::Errno;
 
@@ -29,7 +30,8 @@ pub fn ensure_no_partial(target: &Disk) -> Result<()> {
         !target.partial().exists()?,
         Exists,
         "{shown} exists: a job is filling it, or has lost its daemon; nothing was done. If none \
-         runs on any host (`lunfs job list`), `lunfs disk delete {shown}` and try again"
+         runs on any host (`lunfs job list`), {delete} and try again",
+        delete = advice!("lunfs disk delete {}", shown)
     );
     Ok(())
 }

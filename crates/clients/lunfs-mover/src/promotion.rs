@@ -7,6 +7,7 @@ use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, is_reply, refuse, require};
 use lunfs_format::xattr::{ORIGINAL_XATTR, THICK_XATTR};
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::{Condition, Operation};
 
 use crate::eviction::Contender;
@@ -151,7 +152,8 @@ pub(crate) fn ensure_newest(disk: &Disk, name: &str) -> Result<()> {
         Some(Version { name: newer, .. }) => refuse!(
             Invalid,
             "{shown} has received {name} last, but also has the newer {newer}: send a new one, or \
-             choose with `lunfs disk promote {shown}@NAME`"
+             choose with {promote}",
+            promote = advice!("lunfs disk promote {}@NAME", shown)
         ),
         None => Ok(()),
     }

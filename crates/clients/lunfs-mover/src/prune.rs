@@ -5,12 +5,13 @@ use std::cmp::Ordering;
 use lunfs_api::reply::Snapshot;
 
 use crate::plan::{OF_VM, TEMPORARY, is_of_routine};
+use crate::promotion::is_of_demotion;
 
 /// The rules of a prune. A snapshot stays if either keeps it.
 pub struct Retention {
     /// Only the snapshots whose names begin with this are counted and deleted.
     pub prefix: String,
-    /// This many of the newest stay.
+    /// This many of the newest stay. Without a number, the newest does.
     pub last: Option<usize>,
     /// The snapshots of this time and later stay, also those of the future. It has the form of
     /// `Snapshot::created`.
@@ -31,7 +32,10 @@ pub fn by_age(a: &Snapshot, b: &Snapshot) -> Ordering {
 }
 
 fn is_internal(name: &str) -> bool {
-    name.starts_with(TEMPORARY) || name.starts_with(OF_VM) || is_of_routine(name)
+    name.starts_with(TEMPORARY)
+        || name.starts_with(OF_VM)
+        || is_of_routine(name)
+        || is_of_demotion(name)
 }
 
 impl Retention {
@@ -40,10 +44,11 @@ impl Retention {
         assert!(self.last.is_some() || self.since.is_some(), "without a rule, all would expire");
         snapshots.retain(|snapshot| self.applies_to(&snapshot.name));
         snapshots.sort_by(by_age);
-        let beyond_last = snapshots.len().saturating_sub(self.last.unwrap_or(0));
+        let last = self.last.unwrap_or(1);
+        let beyond_last = snapshots.len().saturating_sub(last);
         let expired = snapshots[..beyond_last].iter().take_while(|snapshot| self.is_old(snapshot));
         let kept = snapshots.split_off(expired.count());
-        assert!(snapshots.is_empty() || kept.len() >= self.last.unwrap_or(0), "too few stay");
+        assert!(snapshots.is_empty() || kept.len() >= last, "too few stay");
         Choice { expired: snapshots, kept }
     }
 
@@ -85,7 +90,8 @@ mod tests {
             (None, Some(2030), "a b"),
             (Some(1), Some(2030), "a b"),
             (Some(4), Some(2030), "a"),
-            (Some(1), Some(2999), "a b c d"),
+            (None, Some(2999), "a b c d"),
+            (Some(0), Some(2999), "a b c d e"),
         ] {
             let retention = Retention { prefix: String::new(), last, since: since.map(new_year) };
             assert_eq!(
@@ -99,11 +105,14 @@ mod tests {
     #[test]
     fn internal_snapshots_count_only_if_the_prefix_names_them() {
         let all = [("lunfs-backup-1", 2001), ("l1", 2002), ("l2", 2003), ("lunfs-backup-2", 2004)];
-        let all = Vec::from(all.map(|(name, year)| snapshot(name, year)));
+        let mut all = Vec::from(all.map(|(name, year)| snapshot(name, year)));
+        // It has the only copy of the writes that were not sent before a failover.
+        all.push(snapshot("demoted-1", 2000));
         for (prefix, expired, kept) in [
             ("", "l1", "l2"),
             ("l", "l1", "l2"),
             ("l2", "", "l2"),
+            ("demoted-", "", "demoted-1"),
             ("lunfs-backup-", "lunfs-backup-1", "lunfs-backup-2"),
         ] {
             let retention = Retention { prefix: prefix.into(), last: Some(1), since: None };

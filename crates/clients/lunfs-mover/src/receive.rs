@@ -257,10 +257,13 @@ fn take_traits(
     }
     let Some((new, role)) = traits.zip(history.role) else { return Ok(()) };
     // Users have other numbers on some sites, so an owner that was set here stays.
-    let now = traits::of(disk, Scope::Other)?.access;
-    let is_untouched =
-        role.traits.as_ref().map_or(matches!(now, (0, _, 0o600)), |last| last.access == now);
-    if is_untouched || now == new.access {
+    let closed = |(uid, gid, mode): (u32, u32, u32)| (uid, gid, mode & 0o770);
+    let now = closed(traits::of(disk, Scope::Other)?.access);
+    let is_untouched = role
+        .traits
+        .as_ref()
+        .map_or(matches!(now, (0, _, 0o600)), |last| closed(last.access) == now);
+    if is_untouched || now == closed(new.access) {
         traits::set_access(&new, disk, Scope::Other)?;
     }
     traits::set_flag(disk, SHARED_XATTR, new.is_shared)?;

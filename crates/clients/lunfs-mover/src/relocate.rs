@@ -40,7 +40,7 @@ use crate::target::{self, Target};
 use crate::traits::{self, Scope};
 use crate::{archived, pairs, points, reader, scrub, snapshots};
 
-pub use self::link::old_name;
+pub use self::link::{note_linked, old_name};
 pub use self::space::{estimate, interrupt, is_source_low};
 
 /// Follows the prefix in the names of the snapshots that a move takes, unlike those of a copy.

@@ -17,6 +17,7 @@ use lunfs_api::transfer::{History, Pending, Role, RoleKind, TargetChange, Versio
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_format::xattr::LINEAGE_XATTR;
+use lunfs_rules::advice;
 use rustix::fs::OFlags;
 
 use crate::job::Job;
@@ -50,7 +51,8 @@ pub fn create(disk: &Disk, lineage: &str, role: &Role) -> Result<()> {
     let from = peer.map(|peer| format!(", from {}", peer.path)).unwrap_or_default();
     refuse!(
         Exists,
-        "{shown} belongs to other work{from}: finish that, or `lunfs disk delete {shown}`"
+        "{shown} belongs to other work{from}: finish that, or {delete}",
+        delete = advice!("lunfs disk delete {}", shown)
     )
 }
 

@@ -13,6 +13,7 @@ use lunfs_client::failure::require;
 use lunfs_format::xattr::{
     CONVERSION_XATTR, IMPORTED_VM_XATTR, IMPORTED_XATTR, SHARED_XATTR, THICK_XATTR,
 };
+use lunfs_rules::advice;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 
 use crate::room::Room;
@@ -28,7 +29,7 @@ const JOB_POLL: Duration = Duration::from_millis(20);
 pub enum Scope {
     /// All: the disk only changes its place.
     Same,
-    /// None that give privileges, or with which libvirt and SELinux track one file.
+    /// None that give privileges or admit all users, or with which libvirt and SELinux track one file.
     Other,
 }
 
@@ -80,7 +81,7 @@ pub fn set_access(
     scope: Scope,
 ) -> Result<()> {
     let file = to.handle()?;
-    let mode = if scope == Scope::Same { *mode } else { mode & 0o777 };
+    let mode = if scope == Scope::Same { *mode } else { mode & 0o770 };
     std::os::unix::fs::chown(&file, Some(*uid), Some(*gid))
         .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(mode)))
         .with_context(|| format!("cannot set the owner of {}", to.shown()))?;
@@ -151,7 +152,10 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
     };
     let shown = disk.shown();
     allocate().err().map(|why| {
-        format!("it is thick, but short until `lunfs disk provision {shown} thick`: {why:#}")
+        format!(
+            "it is thick, but short until {provision}: {why:#}",
+            provision = advice!("lunfs disk provision {} thick", shown)
+        )
     })
 }
 

@@ -13,6 +13,7 @@
 //! | [`watched`] | the members, for monitoring |
 //! | `survey` | reads the pools from this machine's mounts |
 //! | `lookup` | finds a name |
+//! | [`duplicates`] | marks the names that several members have |
 //! | [`tree`] | walks and creates directories |
 //! | [`placement`] | the member for a new file |
 //! | [`membership`] | creates pools, and adds and removes members |
@@ -24,6 +25,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod duplicates;
 mod lookup;
 pub mod membership;
 mod memory;

@@ -15,7 +15,7 @@ use lunfs_sys::trusted_path::is_trusted;
 
 use crate::survey::{TIMEOUT, access, all, ask, at_once, failed, is_outside_pools};
 use crate::verdict::{ARRIVING, LEAVING, LEFT, NameState, SUFFIXES, Verdict, judge, settle};
-use crate::{Pool, Unresolved, is_missing, spelled, tree};
+use crate::{Pool, Unresolved, duplicates, is_missing, spelled, tree};
 
 const LINKS_MAX: usize = 16;
 
@@ -264,13 +264,41 @@ impl Named {
         first.map_or(&record.id, |entry| &entry.volume)
     }
 
+    /// Fails if a member that is down was seen to have the name too.
+    fn ensure_no_hidden_duplicate(&self, states: &[NameState], at: usize) -> Result<()> {
+        let is_down = |state: &NameState| matches!(state, NameState::Down(_));
+        let is_file = matches!(states[at], NameState::File | NameState::Disk(_));
+        if !is_file || !states.iter().any(is_down) {
+            return Ok(());
+        }
+        let shown = encode(self.root.join(&self.name));
+        let (members, name) = (&self.pool.members, self.name.clone());
+        let mark = access(members[at].mount()?, move |mount| duplicates::mark_of(mount, &name));
+        let mark =
+            mark.map_err(|why| Unresolved::Unreachable(format!("{shown}: its member {why}")))?;
+        for (other, state) in members.iter().zip(states) {
+            if is_down(state) && mark.contains(&other.volume) {
+                return Err(Unresolved::Duplicate(format!(
+                    "{shown} may be outdated, since the member {} has a file of that name too: \
+                     mount it, and rename or delete one of the two",
+                    encode(&other.point)
+                ))
+                .into());
+            }
+        }
+        Ok(())
+    }
+
     /// Finds the file, and follows no link.
     pub fn find(&self) -> Result<(Located, NameState)> {
         let (pool, shown) = (&self.pool, encode(self.root.join(&self.name)));
         let mut states = pool.states_of(&self.name)?;
         let on = |at: usize| encode(&pool.members[at].point);
         let (at, from) = match judge(&states) {
-            Verdict::At(at) => (at, None),
+            Verdict::At(at) => {
+                self.ensure_no_hidden_duplicate(&states, at)?;
+                (at, None)
+            }
             Verdict::Moving { from, to } => (to, Some(from)),
             Verdict::Missing => {
                 return Err(Unresolved::Missing(format!(

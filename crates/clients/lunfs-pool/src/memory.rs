@@ -96,6 +96,16 @@ pub fn was_split(record: &Record) -> bool {
     file_of(&record.id, "split").exists()
 }
 
+/// Remembers how many names of a pool several members have.
+pub(super) fn note_duplicates(record: &Record, count: usize) {
+    drop(write(&file_of(&record.id, "duplicates"), &count));
+}
+
+/// That number, as of the last search on this machine.
+pub(super) fn duplicates(record: &Record) -> usize {
+    read(&file_of(&record.id, "duplicates")).unwrap_or(0)
+}
+
 /// Remembers the backlogs of a pool.
 pub fn note_backlog(record: &Record, backlogs: &BTreeMap<String, Backlog>) {
     drop(write(&file_of(&record.id, "backlog"), backlogs));

@@ -21,6 +21,9 @@ pub struct Watched {
     /// No name of its pool is resolved.
     #[serde(skip)]
     pub is_split: bool,
+    /// The names of its pool that several members have.
+    #[serde(skip)]
+    pub duplicates: usize,
     /// It gets no new files, and its own move away.
     pub is_draining: bool,
     /// Some volume is mounted there now.
@@ -35,11 +38,13 @@ pub fn all() -> Vec<Watched> {
     let mut all = Vec::new();
     for (record, backlogs) in crate::remembered() {
         let is_split = crate::was_split(&record);
+        let duplicates = crate::memory::duplicates(&record);
         all.extend(record.members.into_iter().map(|entry| Watched {
             pool: record.name.clone(),
             is_mounted: mounted_at(decode(&entry.point).as_ref()).is_ok(),
             backlog: backlogs.get(&entry.volume).copied().unwrap_or_default(),
             is_split,
+            duplicates,
             point: entry.point,
             volume: entry.volume,
             is_draining: entry.is_draining,

@@ -7,7 +7,7 @@ use lunfs_api::record;
 use lunfs_api::reply::HostState;
 use lunfs_api::request;
 use lunfs_client::control;
-use lunfs_rules::quoted;
+use lunfs_rules::advice;
 use lunfs_vm::setup;
 
 use crate::plan::Plan;
@@ -54,8 +54,10 @@ fn of_peer(host: &str, user: &str) -> Result<Option<Missing>> {
     Ok(match setup::run(&[&SSH[..], &[&root, &script]].concat(), "") {
         Err(_) => {
             let what = format!("root cannot log in to {host}, so no VM migrates there");
-            let advice =
-                format!("run `ssh-keygen` if root has no key, and `ssh-copy-id {}`", quoted(&root));
+            let advice = format!(
+                "run `ssh-keygen` if root has no key, and {ssh_copy_id}",
+                ssh_copy_id = advice!("ssh-copy-id {}", root)
+            );
             Some(new("ssh", what, advice))
         }
         // That machine runs no VMs.
@@ -64,8 +66,9 @@ fn of_peer(host: &str, user: &str) -> Result<Option<Missing>> {
             let what =
                 format!("{user} has the IDs {} here, and {} on {host}", ids(&own), ids(&other));
             let advice = format!(
-                "on a machine without running VMs, run `usermod -u UID {user}` and `groupmod -g \
-                 GID {user}`"
+                "on a machine without running VMs, run {usermod} and {groupmod}",
+                usermod = advice!("usermod -u UID {}", user),
+                groupmod = advice!("groupmod -g GID {}", user)
             );
             Some(new("user_ids", what, advice))
         }

@@ -67,12 +67,14 @@ pub struct Plan {
 fn to_take(step: &Step, progress: Option<Progress>) -> Verdict {
     let is_lasting = step.scope != Scope::Boot;
     match (&step.found, progress) {
-        (Found::Conflict(why), _) => Verdict::Kept(why.clone()),
+        (Found::Conflict(why) | Found::Disabled(why), _) => Verdict::Kept(why.clone()),
         // Its last actions may be missing.
         (Found::InPlace, Some(Progress::Begun)) if is_lasting => {
             Verdict::Change(step.actions.clone())
         }
-        (Found::InPlace, _) | (Found::Unknown, Some(Progress::Done)) => Verdict::Fine,
+        (Found::InPlace | Found::Needless, _) | (Found::Unknown, Some(Progress::Done)) => {
+            Verdict::Fine
+        }
         (Found::Absent, Some(Progress::Done)) if is_lasting => {
             Verdict::Kept("it was changed after the last setup".into())
         }
@@ -83,7 +85,7 @@ fn to_take(step: &Step, progress: Option<Progress>) -> Verdict {
 fn to_undo(step: &Step, progress: Option<Progress>, is_last_volume: bool) -> Verdict {
     match (&step.found, progress) {
         (Found::Conflict(why), _) => Verdict::Kept(why.clone()),
-        (Found::Absent | Found::Unknown, _) => Verdict::Fine,
+        (Found::Absent | Found::Needless | Found::Unknown, _) => Verdict::Fine,
         (_, None) => Verdict::Kept("it was there before".into()),
         _ if step.scope == Scope::Machine && !is_last_volume => {
             Verdict::Kept("another volume needs it".into())
@@ -91,6 +93,10 @@ fn to_undo(step: &Step, progress: Option<Progress>, is_last_volume: bool) -> Ver
         _ if step.reversal.is_empty() => Verdict::Kept("other machines may need it".into()),
         _ => Verdict::Change(step.reversal.clone()),
     }
+}
+
+fn is_there(found: &Found) -> bool {
+    matches!(found, Found::InPlace | Found::Disabled(_))
 }
 
 fn lock() -> Result<fs::File> {
@@ -146,6 +152,7 @@ impl Plan {
             let is_start = self.steps[index].step.scope == Scope::Boot;
             if let Verdict::Kept(why) = self.steps[index - 1].verdict.clone()
                 && is_start
+                && !matches!(self.steps[index - 1].step.found, Found::Disabled(_))
                 && self.steps[index].verdict != Verdict::Fine
             {
                 require!(
@@ -180,13 +187,27 @@ impl Plan {
         replace(JOURNAL.as_ref(), &text, Outlives::Boot).map(drop).context(JOURNAL)
     }
 
+    /// Examines the machine again, and fails if the actions of a step have not had their effect.
+    fn ensure_effect(&self, step: &Step, request: &Request<'_>) -> Result<()> {
+        let (steps, _) = request.steps()?;
+        let Some(now) = steps.iter().find(|now| now.key == step.key) else { return Ok(()) };
+        let outcome = if self.is_undo { "still true" } else { "not true" };
+        require!(
+            now.found == Found::Unknown || is_there(&now.found) != self.is_undo,
+            Failed,
+            "after its step, it is {outcome} that {}",
+            step.what
+        );
+        Ok(())
+    }
+
     /// Takes or undoes its steps. After a failure, a new plan goes on from there.
-    pub fn carry_out(&mut self) -> Result<()> {
+    pub fn carry_out(&mut self, request: &Request<'_>) -> Result<()> {
         for index in 0..self.steps.len() {
             let step = self.steps[index].step.clone();
             let Verdict::Change(actions) = self.steps[index].verdict.clone() else {
                 // So that the next setup takes it again.
-                if self.is_undo && step.found != Found::InPlace {
+                if self.is_undo && !is_there(&step.found) {
                     self.note(&step, None)?;
                 }
                 continue;
@@ -196,6 +217,7 @@ impl Plan {
                 self.note(&step, Some(Progress::Begun))?;
             }
             actions.iter().try_for_each(actions::perform)?;
+            self.ensure_effect(&step, request)?;
             self.note(&step, (!self.is_undo).then_some(Progress::Done))?;
         }
         Ok(())

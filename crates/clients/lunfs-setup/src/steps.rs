@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lunfs_client::control;
 use lunfs_client::failure::if_found;
 use lunfs_client::fstab::{self, FSTAB};
-use lunfs_vm::setup::{self, Action, Found, Needs, Scope, Step, Text, Volume};
+use lunfs_vm::setup::{self, Action, Entry, Found, Needs, Scope, Step, Volume};
 
 /// Has the repository of the backups.
 pub const BACKUP_SETTINGS: &str = "/etc/lunfs/backup.env";
@@ -56,14 +56,17 @@ impl Request<'_> {
         let options = if is_device { "_netdev,nofail,nosuid,nodev" } else { "nofail,nosuid,nodev" };
         let text =
             format!("{} {} lunfs {options} 0 0", fstab::field(self.source), fstab::field(point));
-        let line = Text { path: FSTAB.into(), list: None, text };
+        let line = Entry::Mount(text);
         let is_own = |entry: &&fstab::Entry| is_same(&entry.source, self.source.as_ref());
         let entries = fstab::entries(FSTAB)?;
         let at_point = entries.iter().find(|entry| entry.point == Path::new(point));
         let found = match at_point.or(entries.iter().find(is_own)) {
             None => Found::Absent,
             Some(entry) if is_own(&entry) && at_point.is_some() && entry.is_volume => {
-                Found::InPlace
+                match entry.is_automatic() {
+                    true => Found::InPlace,
+                    false => Found::Disabled(format!("its options in {FSTAB} prevent that")),
+                }
             }
             Some(entry) => Found::Conflict(format!(
                 "{FSTAB} mounts {} at {}",
@@ -92,13 +95,26 @@ impl Request<'_> {
             }
             None => Found::Absent,
         };
+        let mut actions = vec![Action::run(&["mkdir", "-p", point])];
+        let mut reversal = vec![Action::run(&["umount", point])];
+        // Another node sends an upload there without looking whether the volume is mounted. Not
+        // every file system has the flag, and the root of a mounted volume must not get it.
+        if lunfs_vm::proxmox::is_node() {
+            let chattr = |flag| {
+                let script = format!("mountpoint -q \"$0\" || chattr {flag} \"$0\" || :");
+                Action::run(&["sh", "-c", &script, point])
+            };
+            actions.push(chattr("+i"));
+            reversal.push(chattr("-i"));
+        }
+        actions.push(Action::run(&["mount", point]));
         Ok(Step {
             key: "mount".into(),
             what: format!("{} is mounted at {point}", self.source),
             scope: Scope::Boot,
             found,
-            actions: vec![Action::run(&["mkdir", "-p", point]), Action::run(&["mount", point])],
-            reversal: vec![Action::run(&["umount", point])],
+            actions,
+            reversal,
         })
     }
 

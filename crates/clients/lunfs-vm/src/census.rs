@@ -26,7 +26,7 @@ use lunfs_sys::{Mount, now_ms};
 use crate::attach::backing::chain_of;
 use crate::libvirt::{self, Domain, Xml};
 use crate::proxmox::config::Config;
-use crate::proxmox::{self, name_of};
+use crate::proxmox::{self, cluster, name_of};
 use crate::vm::{Attachment, File, Role, existing};
 
 /// Root and the group `lunfs` can read it.
@@ -34,7 +34,7 @@ const DIRECTORY: &str = "/run/lunfs-vms";
 const SAVED: &str = "/run/lunfs-vms/survey.json";
 
 /// Whether a path is on a volume or in a pool, by its spelling alone.
-fn is_on_volume(path: &str) -> bool {
+pub(crate) fn is_on_volume(path: &str) -> bool {
     path.starts_with("/@") || resolve::as_written(path.as_ref()).is_ok_and(|found| found.is_some())
 }
 
@@ -116,15 +116,26 @@ fn of_domain(name: &str) -> Result<Option<KnownVm>> {
 fn of_node() -> Result<Vec<KnownVm>> {
     let running = BTreeSet::from_iter(proxmox::processes().map(|(vmid, _)| vmid));
     let under_ha = proxmox::under_ha()?;
+    let storages = read_note(cluster::STORAGES.as_ref())?.unwrap_or_default();
     let known = |vmid: u32| {
         let config = proxmox::read_config(vmid)?;
+        let files = proxmox::files(&config)?;
+        let mut vm = using(&files, &[]);
+        for (storage, _) in files.iter().filter(|file| file.is_written).flat_map(|it| &it.stored_as)
+        {
+            if !cluster::has_storage(&storages, storage)
+                && vm.missing_storages.insert(storage.clone())
+            {
+                vm.remarks.push(format!("its storage {storage} is not defined"));
+            }
+        }
         Ok(KnownVm {
             name: name_of(vmid),
             title: Config(&config).value("name").map(Into::into),
             uuid: Config(&config).uuid().unwrap_or_default(),
             is_running: running.contains(&vmid.to_string()),
             has_managers_ha: under_ha.contains(&vmid),
-            ..using(&proxmox::files(&config)?, &[])
+            ..vm
         })
     };
     let or_unreadable = |vmid| known(vmid).unwrap_or_else(|why| unreadable(name_of(vmid), &why));
@@ -196,7 +207,7 @@ fn save(survey: &Survey) -> Result<()> {
 }
 
 /// The paths of the backing chain of an image. One that is missing has none.
-fn backing_files(overlay: &str) -> Result<Vec<String>> {
+pub(crate) fn backing_files(overlay: &str) -> Result<Vec<String>> {
     match chain_of(overlay) {
         Err(error) if failure_of(&error).kind == ErrorKind::NotFound => Ok(Vec::new()),
         chain => Ok(chain?.into_iter().map(|backing| backing.path).collect()),

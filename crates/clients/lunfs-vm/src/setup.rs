@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use anyhow::Result;
+use lunfs_client::fstab::{self, FSTAB};
 use lunfs_rules::quoted;
 
 use crate::command;
+use crate::libvirt::settings::{self, SETTINGS, SHARED};
 
 /// The volume for which a machine is prepared.
 pub struct Volume<'a> {
@@ -22,6 +24,10 @@ pub enum Found {
     InPlace,
     /// Nothing.
     Absent,
+    /// Nothing, and the machine does not need it.
+    Needless,
+    /// What the step would make, but turned off as this describes.
+    Disabled(String),
     /// That cannot be told, so the step is taken once.
     Unknown,
     /// Something else, which this describes.
@@ -38,30 +44,26 @@ pub enum Action {
         /// Its stdin.
         input: String,
     },
-    /// Adds text to a file, unless that has it.
-    Insert(Text),
-    /// Removes text from a file, if that still has it.
-    Remove(Text),
+    /// Adds an entry, unless its file has it.
+    Insert(Entry),
+    /// Removes an entry, if its file still has it.
+    Remove(Entry),
 }
 
-/// A text in a file.
+/// An entry in a file of the machine. The parser that finds it also says which bytes it has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Text {
-    /// The file.
-    pub path: String,
-    /// The list of which it is an entry. Otherwise it is a line of its own.
-    pub list: Option<List>,
-    /// The text.
-    pub text: String,
-}
-
-/// A list in a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct List {
-    /// The first line that begins with this has the list.
-    pub start: String,
-    /// The line that is added if there is none, and removed when it is like this again.
-    pub empty: String,
+pub enum Entry {
+    /// A line of the fstab. Each line of a volume at its mount point counts as the same.
+    Mount(String),
+    /// A directory among those that libvirt takes for shared.
+    Shared(String),
+    /// A line in a file that is there only for it.
+    Line {
+        /// The file.
+        path: &'static str,
+        /// The line.
+        line: String,
+    },
 }
 
 /// What a step belongs to.
@@ -69,7 +71,8 @@ pub struct List {
 pub enum Scope {
     /// The volume.
     Volume,
-    /// The volume, until the next boot. So its absence is no decision of an administrator.
+    /// The volume, until a boot or another machine ends it. So its absence is no decision of an
+    /// administrator.
     Boot,
     /// All volumes of the machine.
     Machine,
@@ -110,6 +113,56 @@ impl Found {
     }
 }
 
+/// A file with a further line.
+pub(crate) fn with_line(file: &[u8], line: &str) -> Vec<u8> {
+    let separator = if file.last().is_none_or(|last| *last == b'\n') { "" } else { "\n" };
+    [file, format!("{separator}{line}\n").as_bytes()].concat()
+}
+
+/// A file without some of its lines.
+pub(crate) fn without_lines(file: &[u8], is_unwanted: impl Fn(&str) -> bool) -> Vec<u8> {
+    let lines = file.split_inclusive(|byte| *byte == b'\n');
+    let is_kept = |line: &&[u8]| !is_unwanted(String::from_utf8_lossy(line).trim_end());
+    lines.filter(is_kept).flatten().copied().collect()
+}
+
+impl Entry {
+    /// Its file.
+    pub fn path(&self) -> &'static str {
+        match self {
+            Entry::Mount(_) => FSTAB,
+            Entry::Shared(_) => SETTINGS,
+            Entry::Line { path, .. } => path,
+        }
+    }
+
+    /// The contents of its file with it.
+    pub fn added_to(&self, file: &[u8]) -> Vec<u8> {
+        match self {
+            Entry::Shared(dir) => settings::with_shared(file, dir),
+            _ if self.removed_from(file) != file => file.to_vec(),
+            Entry::Mount(line) | Entry::Line { line, .. } => with_line(file, line),
+        }
+    }
+
+    /// The contents of its file without it.
+    pub fn removed_from(&self, file: &[u8]) -> Vec<u8> {
+        let point_of = |line: &str| Some(fstab::entry(line).filter(|it| it.is_volume)?.point);
+        match self {
+            Entry::Mount(own) => without_lines(file, |line| point_of(line) == point_of(own)),
+            Entry::Shared(dir) => settings::without_shared(file, dir),
+            Entry::Line { line: own, .. } => without_lines(file, |line| line == own),
+        }
+    }
+
+    fn describe(&self) -> String {
+        match self {
+            Entry::Shared(dir) => format!("{SHARED} in {SETTINGS}: \"{dir}\""),
+            Entry::Mount(line) | Entry::Line { line, .. } => format!("{}: {line}", self.path()),
+        }
+    }
+}
+
 impl Action {
     /// Runs a program without input.
     pub fn run(words: &[&str]) -> Action {
@@ -133,13 +186,8 @@ impl Action {
             Action::Run { words, .. } => {
                 Vec::from_iter(words.iter().map(|word| quoted(word))).join(" ")
             }
-            Action::Insert(Text { path, list, text }) => {
-                let start = list.as_ref().map(|list| format!(" after `{}`", list.start));
-                format!("add to {path}{}: {}", start.unwrap_or_default(), text.trim())
-            }
-            Action::Remove(Text { path, text, .. }) => {
-                format!("remove from {path}: {}", text.trim())
-            }
+            Action::Insert(entry) => format!("add to {}", entry.describe()),
+            Action::Remove(entry) => format!("remove from {}", entry.describe()),
         }
     }
 }
@@ -155,4 +203,20 @@ pub fn run(words: &[&str], input: &str) -> Result<String> {
 /// Whether a path is in a directory, or is that.
 pub(crate) fn is_below(path: impl AsRef<Path>, dir: &str) -> bool {
     path.as_ref().starts_with(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An undo left a line to which an option had been added, and reported success.
+    #[test]
+    fn the_line_of_a_volume_is_found_in_any_spelling_and_no_other_byte_changes() {
+        let entry = Entry::Mount("/dev/a /m lunfs nofail 0 0".into());
+        let others = &b"# B\xfcro\n#/dev/a /m lunfs\r\n/dev/b /n lunfs\n"[..];
+        assert_eq!(entry.removed_from(&entry.added_to(others)), others);
+        let edited = [b"/dev/a\t/m/  lunfs nofail,ro\n", others].concat();
+        assert_eq!(entry.added_to(&edited), edited);
+        assert_eq!(entry.removed_from(&edited), others);
+    }
 }

@@ -10,7 +10,7 @@ use lunfs_client::failure::{if_found, is_too_old, refuse, require};
 use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_paths::series;
-use lunfs_rules::quoted;
+use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 
@@ -167,11 +167,11 @@ pub fn ensure_settled(name: Option<&str>, disk: &Disk) -> Result<()> {
     let Some(snapshot) = disk.xattr(ROLLBACK_XATTR)? else { return Ok(()) };
     refuse!(
         Busy,
-        "{} is part of an unfinished rollback, and may not fit the other disks of its VM. \
-         Finish that with `lunfs vm snapshot rollback {} {}`",
+        "{} is part of an unfinished rollback, and may not fit the other disks of its VM. Finish \
+         that with {rollback}",
         disk.shown(),
-        quoted(name),
-        quoted(&String::from_utf8_lossy(&snapshot))
+        rollback =
+            advice!("lunfs vm snapshot rollback {} {}", name, String::from_utf8_lossy(&snapshot))
     )
 }
 

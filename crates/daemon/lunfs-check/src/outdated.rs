@@ -130,8 +130,8 @@ pub(super) async fn ensure_whole(lun: &dyn Lun) -> Result<()> {
     };
     let why = format!(
         "the superblocks may be outdated: {trace}; nothing was changed. If the volume has grown, \
-         {remedy} and repair again. To give up all beyond the end, add `--volume {}`",
-        media.volume()
+         {remedy} and repair again. To give up all beyond the end, add --volume {}",
+        lunfs_core::first_identity(media.volume())
     );
     Err(Error::new(Kind::Corrupt, why))
 }

@@ -124,13 +124,30 @@ pub(crate) fn random16(env: &Env) -> [u8; 16] {
     out
 }
 
+/// Ends a volume ID that is a secret.
+const SECRET_MARK: [u8; 4] = *b"hide";
+
+/// The identity with which the volume was formatted whose headers have this ID.
+///
+/// Whoever knows that ID can write a block that a repair takes for metadata. So programs show only
+/// the identity, which does not reveal a secret ID. A repair derives it if no superblock is left.
+pub fn first_identity(volume: VolumeId) -> VolumeId {
+    if !volume.0.ends_with(&SECRET_MARK) {
+        return volume;
+    }
+    VolumeId(siphasher::sip128::SipHasher24::new_with_key(&volume.0).hash(&[]).as_bytes())
+}
+
 /// The superblock of a new volume on this LUN.
 pub fn new_superblock(env: &Env, options: &FormatOptions) -> Result<Superblock> {
     let device = env.lun.capabilities();
     let geometry = Geometry::plan(device.size, device.logical_block, options.sizes)
         .map_err(|e| Error::new(Kind::Invalid, e.to_string()))?;
     let now = env.clock.wall();
-    let volume = VolumeId(random16(env));
+    let mut volume = VolumeId(random16(env));
+    if options.upgrade == lunfs_format::Upgrade::Complete {
+        volume.0[12..].copy_from_slice(&SECRET_MARK);
+    }
     let superblock = Superblock {
         volume,
         identity: volume,
@@ -153,6 +170,7 @@ pub fn new_superblock(env: &Env, options: &FormatOptions) -> Result<Superblock> 
         device_identity: None,
     };
     let lun = env.lun.reservations().map(|array| array.device_identity());
+    let superblock = superblock.with_identity(first_identity(volume));
     let superblock = superblock.with_device_identity(lun).with_locking(options.locking);
     let superblock = superblock.with_upgrade(options.upgrade).with_trust(options.trust);
     ensure_locking_fits(env, &superblock)?;

@@ -70,7 +70,7 @@ pub use file::freeing::RunningFree;
 pub use file::openers::Sharing;
 pub use file::privileges::Writer;
 pub use file::vms::VmProcess;
-pub use format::{FormatOptions, ensure_may_write, format_volume, read_superblock};
+pub use format::{FormatOptions, ensure_may_write, first_identity, format_volume, read_superblock};
 pub use grow::{ensure_may_grow, grow_unmounted};
 pub use inode::Inodes;
 pub use inode::flush_log::FlushLogLimits;

@@ -12,6 +12,7 @@ use lunfs_format::{
 
 use crate::env::Lun;
 use crate::error::{Error, Kind, Result};
+use crate::format::first_identity;
 
 /// Groups begin at multiples of this.
 const ALIGN: u64 = 1024;
@@ -82,14 +83,17 @@ impl Traces {
     pub async fn find_beside(lun: &dyn Lun, volume: VolumeId) -> Result<Option<Traces>> {
         let mut volumes = search_of(lun).volumes().await?;
         volumes.retain(|other| other.id != volume);
-        let own = format!("the lunfs volume {volume}, whose superblocks may be outdated");
+        let identity = first_identity(volume);
+        let own = format!("the lunfs volume {identity}, whose superblocks may be outdated");
         Ok((!volumes.is_empty()).then(|| Traces { volumes, others: BTreeSet::from([own]) }))
     }
 
     /// The volume to repair: the one with the ID that was `chosen`, or else the only one.
     pub fn choose(&self, chosen: Option<&str>) -> Result<TracedVolume> {
         let found = match chosen {
-            Some(id) => self.volumes.iter().find(|volume| volume.id.to_string() == id),
+            Some(id) => {
+                self.volumes.iter().find(|volume| first_identity(volume.id).to_string() == id)
+            }
             None => self.only(),
         };
         found.copied().ok_or_else(|| Error::new(Kind::Corrupt, dispute(self.list())))
@@ -102,6 +106,7 @@ impl Traces {
     fn list(&self) -> impl Iterator<Item = String> {
         let describe = |TracedVolume { id, group_blocks, headers, .. }: &TracedVolume| {
             let mib = BlockNo((*group_blocks).into()).offset() / MIB;
+            let id = first_identity(*id);
             format!("the overwritten lunfs volume {id} ({headers} groups of {mib} MiB were seen)")
         };
         self.volumes.iter().map(describe).chain(self.others.iter().cloned())
@@ -111,7 +116,8 @@ impl Traces {
     pub fn describe(&self) -> String {
         match self.only() {
             Some(TracedVolume { id, .. }) => format!(
-                "the overwritten lunfs volume {id}, which `lunfs check --repair` can bring back"
+                "the overwritten lunfs volume {}, which `lunfs check --repair` can bring back",
+                first_identity(*id)
             ),
             None => Vec::from_iter(self.list()).join("; "),
         }
@@ -120,6 +126,7 @@ impl Traces {
     /// What has happened, and what to do.
     pub fn advice(&self) -> String {
         let Some(TracedVolume { id, .. }) = self.only() else { return dispute(self.list()) };
+        let id = first_identity(*id);
         format!(
             "the lunfs volume {id} is here, but both its superblocks were overwritten, as by a \
              partition or a physical volume. Stop the system that did it, and write nothing: \
@@ -174,6 +181,7 @@ impl<R: AsyncFn(u64, usize) -> Result<Vec<u8>>> Search<R> {
             let groups = Lock::decode(&limit, *id, INIT_LIMIT_LOCK).map_or(0, |lock| lock.payload);
             let blocks = groups.saturating_mul((*group_blocks).into());
             if blocks > (self.size / BLOCK as u64).saturating_sub(groups_start.0) {
+                let id = first_identity(*id);
                 others.insert(format!("groups of {id} beyond the end of the device"));
             }
         }
@@ -215,7 +223,7 @@ impl<R: AsyncFn(u64, usize) -> Result<Vec<u8>>> Search<R> {
                 && let Some(start @ 1..) =
                     at.checked_sub(header.address.saturating_mul(BLOCK as u64))
             {
-                let (id, start) = (header.volume, place(start));
+                let (id, start) = (first_identity(header.volume), place(start));
                 found.insert(format!("the lunfs volume {id}, which begins at {start}"));
             }
         }

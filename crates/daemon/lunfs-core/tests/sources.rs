@@ -189,7 +189,7 @@ fn layers_above_an_incomplete_one_merge_and_it_follows_once_it_is_complete() {
 }
 
 #[test]
-fn a_changed_source_is_not_used_and_another_copy_is_if_a_sample_agrees() {
+fn a_changed_source_is_not_used_and_another_copy_is_if_it_agrees() {
     on_site(async |site| {
         let (d, v, remote) = (site.create(SourceMode::Filling).await, site.a, site.remote);
         let replace = || v.disks.start_fill(d, Some((b"two", &**remote)));
@@ -207,6 +207,20 @@ fn a_changed_source_is_not_used_and_another_copy_is_if_a_sample_agrees() {
         assert_eq!(replace().await, Ok(true));
         site.complete(v, d).await;
         assert!(bytes(site.b, d).await == contents());
+    });
+}
+
+/// Only the ends and the middle of what had arrived were compared.
+#[test]
+fn another_copy_is_compared_with_each_piece_that_has_arrived() {
+    on_site(async |site| {
+        let (d, v, remote) = (site.create(SourceMode::Filling).await, site.a, site.remote);
+        let replace = || v.disks.start_fill(d, Some((b"two", &**remote)));
+        v.data.read(d, 0, 5 * MIB as usize).await.expect("a read");
+        sleep(site.env, 2000).await;
+        remote.identity.set(1);
+        remote.bytes.borrow_mut()[MIB as usize + 9] ^= 1;
+        assert_eq!(replace().await.map_err(|e| e.kind), Err(Kind::Invalid));
     });
 }
 

@@ -33,6 +33,7 @@ mod fuse_wire;
 pub mod lun;
 pub mod machine;
 pub mod observe;
+mod privacy;
 #[cfg(test)]
 mod scratch;
 mod sys;

@@ -145,11 +145,12 @@ record! {
     }
 }
 
-/// Exit code 0: clean, or undone. 1: errors found. 2: could not run.
+/// Exit code 0: clean, or undone. 1: errors found, or a repair has lost data. 2: could not run.
 pub fn run(options: &Options) -> Result<ExitCode> {
     logging::waits::show_with_core();
     let summary = execute(options).map_err(|error| could_not_run(options, &error))?;
-    let is_clean = summary.as_ref().is_none_or(|summary| summary.clean);
+    let is_clean =
+        summary.as_ref().is_none_or(|summary| summary.clean && summary.changes.lost.is_empty());
     if options.json {
         out::json(Output { error: None, summary });
     }

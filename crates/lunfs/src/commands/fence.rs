@@ -60,7 +60,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             options.host
         );
     } else {
-        outln!("{} is fenced and recovered; to rejoin, it must unmount and mount", options.host);
+        outln!("{} is fenced and recovered; it stays out until `mount` is run there", options.host);
     }
     Ok(ExitCode::SUCCESS)
 }

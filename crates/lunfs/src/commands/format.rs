@@ -424,7 +424,7 @@ fn print_summary(source: &PathHandle, superblock: &Superblock) {
         }
         _ => String::new(),
     };
-    outln!("{}: volume {} {label}, {size}", source.display(), superblock.volume);
+    outln!("{}: volume {} {label}, {size}", source.display(), superblock.identity);
     outln!(
         "{} allocation groups of {} blocks, logical block {}, slots for {} hosts{limit}",
         geometry.group_count,

@@ -16,6 +16,7 @@ use lunfs_client::volume;
 use lunfs_core::grow_unmounted;
 use lunfs_format::BLOCK;
 use lunfs_paths::resolve;
+use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::{self, errln, outln};
@@ -133,20 +134,28 @@ fn wait_and_grow(mount: &Mount, size: Option<u64>, timeout: Duration) -> Result<
 
 /// What makes a machine see the new size of `source`. `paths`: its disks, if they are known.
 fn how_to_rescan(source: &str, paths: &[&str]) -> String {
-    let disks = if paths.is_empty() { "DISK".into() } else { paths.join(",") };
-    let disks = if paths.len() > 1 { format!("{{{disks}}}") } else { disks };
-    let scsi = format!("`echo 1 | tee /sys/block/{disks}/device/rescan`");
+    let disks = match (paths, source.strip_prefix("/dev/")) {
+        ([], Some(name)) if !name.starts_with("mapper/") && !name.starts_with("dm-") => vec![name],
+        ([], _) => vec!["DISK"],
+        _ => paths.to_vec(),
+    };
+    let files = Vec::from_iter(disks.iter().map(|disk| format!("/sys/block/{disk}/device/rescan")));
+    let scsi = advice!("echo 1 | tee").with_words(&files).to_string();
     match source.strip_prefix("/dev/") {
         None => "for an image, use `lunfs grow --size`".into(),
-        Some(name) if name.starts_with("loop") => format!("`losetup --set-capacity {source}`"),
+        Some(name) if name.starts_with("loop") => {
+            advice!("losetup --set-capacity {}", source).to_string()
+        }
         Some(name) if name.starts_with("nvme") => {
             "`nvme ns-rescan /dev/nvmeN` for each controller".into()
         }
         Some(name) if name.starts_with("mapper/") || name.starts_with("dm-") => {
             let map = name.trim_start_matches("mapper/");
-            format!("{scsi} for all paths, then `multipathd resize map {map}`")
+            format!(
+                "{scsi} for all paths, then {multipathd}",
+                multipathd = advice!("multipathd resize map {}", map)
+            )
         }
-        Some(name) if paths.is_empty() => scsi.replace("DISK", name),
         Some(_) => scsi,
     }
 }
@@ -154,7 +163,11 @@ fn how_to_rescan(source: &str, paths: &[&str]) -> String {
 /// The lines of `status` about a device that has room.
 pub fn advice(point: &str, source: &str, watch: &Status) -> Vec<String> {
     let Some(room) = watch.room.filter(|room| *room > 0) else { return Vec::new() };
-    let mut lines = vec![format!("the device has {} more: run `lunfs grow {point}`", Size(room))];
+    let mut lines = vec![format!(
+        "the device has {} more: run {grow}",
+        Size(room),
+        grow = advice!("lunfs grow {}", point)
+    )];
     let own: Vec<&str> = watch.paths.iter().map(|path| path.device.as_str()).collect();
     for host in watch.hosts_before_growth() {
         let why = match host.device_size {

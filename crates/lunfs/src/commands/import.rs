@@ -29,7 +29,6 @@ use lunfs_terminal::out::{self, errln, outln};
 use lunfs_terminal::size::Size;
 use lunfs_vm::proxmox;
 use lunfs_vm::translate::{Devices, MapParser, Mapping};
-use lunfs_vmware::TPM;
 
 use self::report::{Imported, Listed, Listing};
 use self::several::Batch;
@@ -90,11 +89,11 @@ pub struct Options {
     #[arg(long, value_name = "FILE", requires = "dry_run")]
     write_bridges: Option<PathBuf>,
     /// Leave out a disk such as scsi0:1, or a device or file that an obstacle names; can be
-    /// repeated. Among several VMs, only `tpm` needs no VM
+    /// repeated. Among several VMs, it needs the VM
     #[arg(long, value_name = "[VM=]DEVICE")]
     omit: Vec<String>,
     /// Give a VM that has a TPM an empty one. BitLocker then asks for its recovery key, unless it
-    /// is suspended. With =VM, only for that VM; can be repeated
+    /// is suspended. Among several VMs, it needs =VM; can be repeated
     #[arg(long, value_name = "VM", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "")]
     new_tpm: Vec<String>,
@@ -123,8 +122,8 @@ pub struct Options {
     #[arg(long, requires = "to", conflicts_with_all = ["snapshots", "no_wait"])]
     instant: bool,
     /// The VM is off, although a crash or a copy has left its lock or swap files. With
-    /// --instant from a LUN: no ESXi changes the VM there until its disks are complete. With =VM,
-    /// only for that VM; can be repeated
+    /// --instant from a LUN: no ESXi changes the VM there until its disks are complete. Among
+    /// several VMs, it needs =VM; can be repeated
     #[arg(long, value_name = "VM", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "")]
     source_is_frozen: Vec<String>,
@@ -259,25 +258,31 @@ impl Options {
         inventory: &'a Inventory<'_>,
         vms: usize,
     ) -> Result<Adjustments<'a>> {
+        let is_single = vms == 1 && !self.all;
         let omission = |text: &'a String| {
             let (vm, device) = text.rsplit_once('=').unzip();
             let device = device.unwrap_or(text);
             require!(
-                vm.is_some() || device == TPM || vms == 1 && !self.all,
+                vm.is_some() || is_single,
                 Invalid,
                 "there are several VMs, so name one: --omit 'VM={device}'"
             );
             Ok(Omission { of: vm.map(|vm| inventory.one(Some(vm))).transpose()?, device })
         };
-        let chosen = |names: &[String]| {
+        let chosen = |option: &str, names: &[String]| {
+            require!(
+                is_single || !names.contains(&String::new()),
+                Invalid,
+                "there are several VMs, so name each one: {option}=VM"
+            );
             let vm =
                 |name: &String| (!name.is_empty()).then(|| inventory.one(Some(name))).transpose();
             names.iter().map(vm).collect::<Result<_>>().map(Chosen)
         };
         Ok(Adjustments {
-            frozen: chosen(&self.source_is_frozen)?,
+            frozen: chosen("--source-is-frozen", &self.source_is_frozen)?,
             omitted: self.omit.iter().map(omission).collect::<Result<_>>()?,
-            with_new_tpm: chosen(&self.new_tpm)?,
+            with_new_tpm: chosen("--new-tpm", &self.new_tpm)?,
             with_snapshots: self.snapshots,
         })
     }
@@ -341,7 +346,8 @@ impl Options {
             storage: self.storage.as_deref(),
             qemu: self.vmid.and_then(|_| proxmox::installed_qemu()),
             map,
-            registers: self.register,
+            // Otherwise another guest could get the ID, and delete these disks with its own.
+            registers: self.register || self.vmid.is_some() && lunfs_vm::proxmox::is_node(),
             attachment: self.attachment.map(Into::into),
             is_batch: self.is_batch(),
             devices,

@@ -171,7 +171,7 @@ enum Command {
     Ui(ui::Options),
     /// List, test and run the programs that are called on problems and takeovers
     Hooks(hooks::Options),
-    /// Check a volume: exit code 0 clean, 1 errors found, 2 could not run
+    /// Check a volume: exit code 0 clean, 1 errors found or data lost, 2 could not run
     Check(check::Options),
     /// Give a copy of a volume a new identity, so that both can be mounted
     Resignature(resignature::Options),

@@ -201,7 +201,7 @@ fn canonical(words: &[String]) -> Result<String> {
     let root = Arguments::command();
     let (mut command, mut name) = (&root, String::new());
     for word in words.iter().flat_map(|word| word.split_whitespace()) {
-        let unknown = || CouldNotRun(format!("there is no command `lunfs {name}{word}`"));
+        let unknown = || CouldNotRun(format!("lunfs has no command `{name}{word}`"));
         command = command.find_subcommand(word).ok_or_else(unknown)?;
         name = format!("{name}{} ", command.get_name());
     }

@@ -89,7 +89,8 @@ fn print_plan(steps: &[StepRow], is_undo: bool) {
 
 /// A path as the files of a machine can name it.
 fn as_text(path: &Path) -> Result<&str> {
-    let text = path.to_str().filter(|text| !text.contains(['"', '\'', '\\', '\n', '#']));
+    let is_special = |c: char| c.is_control() || matches!(c, '"' | '\'' | '\\' | '#');
+    let text = path.to_str().filter(|text| !text.contains(is_special));
     text.with_context(|| {
         format!("{} has a character that the settings cannot hold", path.display())
     })
@@ -151,7 +152,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     let changed = plan.has_changes() && options.consent.is_given("Go ahead?")?;
     if changed || !plan.has_changes() && !options.consent.dry_run {
-        plan.carry_out()
+        plan.carry_out(&request)
             .context("the rest is not done; remove the cause, and repeat the command")?;
     }
     let mut missing = Vec::new();

@@ -15,6 +15,7 @@ use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
 use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
 use lunfs_paths::resolve;
+use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::encode;
@@ -134,9 +135,10 @@ fn select_mount(path: &Path) -> Result<Mount> {
     let point = control::find_mount(path)?.point;
     refuse!(
         Invalid,
-        "{shown} lies inside the mount at {point}; nothing was done. `lunfs unmount {point}` \
-         unmounts the volume",
-        point = point.display()
+        "{shown} lies inside the mount at {point}; nothing was done. {unmount} unmounts the \
+         volume",
+        point = point.display(),
+        unmount = advice!("lunfs unmount {}", point.display())
     )
 }
 

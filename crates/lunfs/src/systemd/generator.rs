@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use lunfs_client::fstab::{Entry, entry};
 
 use super::escape;
 use super::request::MountRequest;
@@ -65,17 +66,11 @@ fn drop_ins() -> BTreeMap<String, String> {
 }
 
 fn of_fstab_line(line: &str) -> Option<(String, String)> {
-    let mut fields = line.split_whitespace().map(unescape);
-    let (source, point, kind) = (fields.next()?, fields.next()?, fields.next()?);
-    if source.starts_with('#') || !["lunfs", "fuse.lunfs"].contains(&kind.as_str()) {
-        return None;
-    }
+    let Entry { source, point, options, .. } = entry(line).filter(|entry| entry.is_volume)?;
     // systemd resolves links. Without a trailing slash, this does not call a daemon mounted there.
-    let point = Path::new(point.trim_end_matches('/'));
-    let point = fs::canonicalize(point).unwrap_or_else(|_| point.to_owned());
-    let name = escape(&point);
-    let options = fields.next().unwrap_or_default();
-    let mut text = drop_in(&source, stage_of(&options));
+    let point = PathBuf::from_iter(point.components());
+    let name = escape(&fs::canonicalize(&point).unwrap_or(point));
+    let mut text = drop_in(&source.to_string_lossy(), stage_of(&options));
     // Without its device, the unit fails before it has started the service.
     text.push_str(&format!("OnFailure=lunfs@{name}.service\n"));
     if !options.split(',').any(|option| option.starts_with("x-systemd.mount-timeout=")) {
@@ -83,10 +78,6 @@ fn of_fstab_line(line: &str) -> Option<(String, String)> {
         text.push_str("[Mount]\nTimeoutSec=infinity\n");
     }
     Some((name, text))
-}
-
-fn unescape(field: &str) -> String {
-    field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
 }
 
 fn stage_of(options: &str) -> Stage {

@@ -18,6 +18,7 @@ use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::history::History;
 use lunfs_host::daemon::parent::{connection_of, disconnect};
+use lunfs_rules::advice;
 use lunfs_rules::rejoin::End;
 use lunfs_sys::process::{is_dying, process_with};
 use lunfs_sys::run::cause;
@@ -68,8 +69,12 @@ pub fn end_wait(dir: &Path) -> Result<bool> {
     let unit = unit_of(&fs::canonicalize(dir)?);
     // systemd 252 knows only this spelling, and later ones still accept it.
     systemctl(&["kill", "--kill-who=main", &unit])?;
-    poll(boot::JOIN_TIME, || (!is_waiting(dir)).then_some(()))
-        .with_context(|| format!("{unit} has not ended; `journalctl -u '{unit}'` shows why"))?;
+    poll(boot::JOIN_TIME, || (!is_waiting(dir)).then_some(())).with_context(|| {
+        format!(
+            "{unit} has not ended; {journalctl} shows why",
+            journalctl = advice!("journalctl -u {}", unit)
+        )
+    })?;
     Ok(true)
 }
 
@@ -82,8 +87,9 @@ pub fn start(request: &MountRequest) -> Result<()> {
         require!(
             !request.is_by_hand,
             Busy,
-            "{dir}: {}. Nothing was done; `lunfs unmount {dir}` ends that wait",
-            state.without_mount()
+            "{dir}: {}. Nothing was done; {unmount} ends that wait",
+            state.without_mount(),
+            unmount = advice!("lunfs unmount {}", dir)
         );
         let is_mounted = || matches!(control::mount_at(&request.dir), Ok(Some(_)));
         poll(boot::JOIN_TIME, || (is_mounted() || has_ended()).then_some(()));
@@ -93,7 +99,8 @@ pub fn start(request: &MountRequest) -> Result<()> {
         refuse!(
             Busy,
             "{unit} still serves the users of an earlier mount here, or has a request on lost \
-             storage; nothing was done. `journalctl -u '{unit}'` shows what it waits for"
+             storage; nothing was done. {journalctl} shows what it waits for",
+            journalctl = advice!("journalctl -u {}", unit)
         );
     }
     request.write(&name).with_context(|| format!("cannot write to {REQUESTS}"))?;
@@ -119,7 +126,11 @@ fn ensure_mounted(dir: &Path) -> Result<()> {
     match Rejoin::at(dir) {
         Some(state) => refuse!(Failed, "{}: {}", dir.display(), state.without_mount()),
         None => {
-            refuse!(Failed, "nothing was mounted; `journalctl -u '{}'` has the log", unit_of(dir))
+            refuse!(
+                Failed,
+                "nothing was mounted; {journalctl} has the log",
+                journalctl = advice!("journalctl -u {}", unit_of(dir))
+            )
         }
     }
 }
@@ -134,7 +145,11 @@ fn explain(unit: &str, since: Duration, error: anyhow::Error) -> anyhow::Error {
         return error;
     }
     lines_to_stderr(&messages.join("\n"));
-    refusal!(Failed, "nothing was mounted; `journalctl -u '{unit}'` has the log")
+    refusal!(
+        Failed,
+        "nothing was mounted; {journalctl} has the log",
+        journalctl = advice!("journalctl -u {}", unit)
+    )
 }
 
 /// Becomes the parent of the requested mount.

@@ -151,7 +151,7 @@ fn what_a_repair_has_lost_is_found_and_mended() {
         lunfs disk create b/d --size 3M; put b/d 0 512; init; lunfs backup create b/d
         lunfs scrub b; put b/d 1 3; cp b/d right; lunfs unmount b");
     crate::repairs::lose_frozen_layers(&site.fixture, "small.img");
-    assert!(site.ok("lunfs check --repair small.img").contains("lost: /d: data is lost"));
+    assert!(site.ok("! lunfs check --repair small.img").contains("lost: /d: data is lost"));
     site.ok("lunfs mount small.img b");
     wait_for_code(&site, "b", "repaired", true);
     site.refused("lunfs backup create b/d", "in a repair");

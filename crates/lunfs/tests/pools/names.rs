@@ -102,3 +102,18 @@ fn a_listed_export_starts_with_whichever_member_has_its_disk() {
         echo nbd /@p/d --socket /run/lunfs/s >/etc/lunfs/exports
         lunfs unmount a; lunfs unmount b; up b a; [ -S /run/lunfs/s ]; lunfs export all");
 }
+
+/// After the rollback of a member, a VM got the old disk while the other member was down.
+#[test_needs(fuse)]
+fn a_duplicate_is_found_at_a_mount_and_is_not_used_while_its_twin_is_down() {
+    let fixture = images("duplicate");
+    let one = Machine::first(&fixture);
+    one.ok("lunfs pool create p a b; new a/d 1; new a/e 1; lunfs unmount a; cp a.img older; up a
+        lunfs disk move /@p/d b; lunfs unmount a; cp older a.img; up a
+        lunfs status a --json | grep names_duplicate; lunfs pool work 2>&1 | grep /@p/d
+        lunfs unmount b; [ $(at /@p/e) = a ]");
+    one.refused("lunfs pool locate /@p/d", "may be outdated");
+    one.ok(
+        "up b; lunfs rm a/d; lunfs pool work; lunfs status; lunfs unmount a; [ $(at /@p/d) = b ]",
+    );
+}

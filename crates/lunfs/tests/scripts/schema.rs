@@ -513,7 +513,8 @@ fn run_lossy_repair(all: &mut Comparison<'_>) {
         "unmount b",
     ]);
     crate::repairs::lose_frozen_layers(all.fixture, "lossy.img");
-    all.run(&["check --repair --undo-file u lossy.img", "check --undo u lossy.img"]);
+    all.run_with_code("check --repair --undo-file u lossy.img", 1);
+    all.run(&["check --undo u lossy.img"]);
 }
 
 /// `inode` is the block of a disk's inode.

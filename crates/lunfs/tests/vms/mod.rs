@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
 mod clones;
+mod defaults;
 mod list;
 pub mod setup;
 mod snapshots;

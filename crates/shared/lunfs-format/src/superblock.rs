@@ -30,7 +30,7 @@ pub const LATE_WRITES_DEFAULT: Duration = Duration::from_secs(40);
 /// The supported `incompat` bits.
 const INCOMPAT_KNOWN: u64 =
     INCOMPAT_IDENTITY | INCOMPAT_RESERVATION | INCOMPAT_INTENTS | INCOMPAT_UPGRADE;
-/// The volume is a resignatured copy: its identity differs from the id in its block headers.
+/// The identity differs from the id in the block headers: that is a secret, or of an original.
 const INCOMPAT_IDENTITY: u64 = 1;
 /// Hosts are fenced by persistent reservations on the LUN that `device_identity` names. An older
 /// version would emulate compare-and-write, which excludes no other machine.
@@ -147,7 +147,7 @@ impl Locking {
 pub struct Superblock {
     /// The volume id in all block headers.
     pub volume: VolumeId,
-    /// The public identity. Equals `volume` except in a resignatured copy.
+    /// The public identity, which `resignature` changes.
     pub identity: VolumeId,
     /// Label, at most 64 bytes.
     pub label: String,

@@ -67,6 +67,8 @@ pub const IMPORTED_VM_XATTR: &[u8] = b"trusted.lunfs-imported-vm";
 pub const CONVERSION_XATTR: &[u8] = b"trusted.lunfs-conversion";
 /// On the target of a move: the path of the source, until that is deleted.
 pub const PREDECESSOR_XATTR: &[u8] = b"trusted.lunfs-predecessor";
+/// On a file of a pool: the identities of the members that had its name at the same time.
+pub const DUPLICATE_XATTR: &[u8] = b"trusted.lunfs-duplicate";
 /// Set on a disk whose move has left a symbolic link, so that each later move leaves one too.
 pub const LINKED_XATTR: &[u8] = b"trusted.lunfs-linked";
 /// On the copy of a plain file in a pool: the modification time of its original when both

@@ -46,6 +46,9 @@ pub struct KnownVm {
     pub exclusive: BTreeSet<String>,
     /// Those of them whose headers may name further files.
     pub overlays: BTreeSet<String>,
+    /// The storages of its disks that Proxmox VE does not have.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_storages: BTreeSet<String>,
     /// Its definition cannot be read, so it may use any file.
     pub is_unreadable: bool,
 }

@@ -6,7 +6,7 @@
 //! | `instant`, `kind`, [`limits`], [`image_locks`] | nothing: values that both sides use |
 //! | [`census`] | nothing: what machines tell each other of their VMs |
 //! | [`loop_client`] | which process IDs stand for loop devices |
-//! | `names` | which names all versions accept, and how they are quoted |
+//! | `names`, `advice` | which names all versions accept; how a command quotes them |
 //! | [`disk_state`] | which operations the state of a disk admits (R36) |
 //! | [`relocation`] | the steps that move a disk to another volume (R31, R40) |
 //! | [`pairing`] | which disk may send to a replica (R54) |
@@ -19,6 +19,7 @@
 
 #![forbid(unsafe_code)]
 
+mod advice;
 pub mod census;
 pub mod disk_state;
 pub mod file_move;
@@ -36,7 +37,8 @@ pub mod relocation;
 mod stored;
 pub mod vm_files;
 
+pub use advice::{Advice, quoted};
 pub use instant::Instant;
 pub use kind::Kind;
-pub use names::{PLAIN_NAME_MAX, is_plain_name, quoted};
+pub use names::{PLAIN_NAME_MAX, is_plain_name};
 pub use stored::Stored;

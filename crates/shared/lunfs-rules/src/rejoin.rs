@@ -221,6 +221,12 @@ impl Refusal {
         self != Refusal::Damaged || counts.starts >= PROMPT_STARTS
     }
 
+    /// Whether it holds after a boot too. A boot may mend what the others stand for, and the
+    /// volume itself keeps the order of `lunfs fence`.
+    pub fn outlasts_boot(self) -> bool {
+        matches!(self, Refusal::RolledBack | Refusal::OtherLun | Refusal::Replaced)
+    }
+
     /// Whether the volume still has all that this host has synced.
     pub fn is_data_safe(self) -> bool {
         match self {

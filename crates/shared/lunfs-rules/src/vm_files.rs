@@ -6,10 +6,6 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// A file of this size may be an image, whatever its name: no qcow2 image is smaller, and no store
-/// of UEFI variables.
-pub const IMAGE_BYTES_MIN: u64 = 128 << 10;
-
 /// Images, media, UEFI variables and the states of TPMs.
 const EXTENSIONS: [&str; 12] =
     ["raw", "img", "qcow2", "qed", "vmdk", "vdi", "vhd", "vhdx", "iso", "fd", "nvram", "tpm"];
@@ -45,6 +41,12 @@ pub fn is_disk_image(name: &Path) -> bool {
 /// Whether a file may be the definition that an import or a restore has left beside a disk.
 pub fn is_definition(name: &Path) -> bool {
     has_extension(name, &["xml", "conf"])
+}
+
+/// Whether a person has asked for a snapshot, of a disk or of its VM. Backups, replication and
+/// transfers make the others again.
+pub fn is_wanted_snapshot(name: &[u8]) -> bool {
+    !name.starts_with(b"lunfs-") || name.starts_with(b"lunfs-vm-")
 }
 
 /// Whether VMs only read a file: an ISO image, or a cloud-init drive of Proxmox VE.

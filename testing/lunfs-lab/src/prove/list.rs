@@ -296,6 +296,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: package::first_cluster::run,
     },
     Scenario {
+        name: "apparmor",
+        about: "each kind of VM starts under libvirt while Debian's kernel enforces AppArmor",
+        plan: Plan::takes(10),
+        needs: &[Prerequisite::Root],
+        run: package::apparmor::run,
+    },
+    Scenario {
         name: "last-release",
         about: "hosts of the last releases and of today share a volume, its guests and commands",
         plan: Plan::takes(8),

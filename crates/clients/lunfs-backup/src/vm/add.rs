@@ -1,12 +1,16 @@
 //! `lunfs vm add`: gives a domain exports, puts its state on a volume, and on request under HA.
 
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+
 use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_cli::backup::Add;
 use lunfs_cli::backup::output::AddedVm;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
-use lunfs_rules::quoted;
+use lunfs_format::xattr::RAW_XATTR;
+use lunfs_rules::advice;
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::{self, Domain, Xml};
 use lunfs_vm::proxmox::Task;
@@ -20,6 +24,10 @@ use crate::power;
 fn convert_images(managed: &Managed, drives: &[(&File, Disk)]) -> Result<()> {
     let raw = Xml::parse(&managed.vm.definition)?.raw_targets();
     for (file, disk) in drives.iter().filter(|(file, _)| file.is_written) {
+        // Its guest may have written a header, which backups would otherwise believe.
+        if raw.contains(&file.key) && !disk.is_raw()? {
+            disk.set_xattr(RAW_XATTR, Some(b"1"))?;
+        }
         if disk.find_history()?.is_some() {
             continue;
         }
@@ -30,6 +38,19 @@ fn convert_images(managed: &Managed, drives: &[(&File, Disk)]) -> Result<()> {
         };
         if let Err(why) = convert() {
             errln!("{} stays a plain file, without snapshots and backups: {why:#}", disk.shown());
+        }
+    }
+    Ok(())
+}
+
+/// Takes from other users what a domain writes on volumes.
+fn close_files(managed: &Managed) -> Result<()> {
+    for file in managed.files().filter(|file| file.is_written || file.role.is_state()) {
+        let Some(path) = file.existing()? else { continue };
+        let mode = path.metadata()?.mode();
+        if mode & 0o007 != 0 && file.on_volume()?.is_some() {
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7770))
+                .with_context(|| format!("cannot close {} to other users", path.display()))?;
         }
     }
     Ok(())
@@ -79,6 +100,7 @@ pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) ->
         managed.ensure_current_state().context("nothing was done")?;
     }
     convert_images(&managed, &drives)?;
+    close_files(&managed)?;
     libvirt::adopt(name, &Domain::named(name).definition()?, attachment.map(Into::into))?;
     power::redefine(name)?;
     let definition = Domain::named(name).definition()?;
@@ -89,7 +111,7 @@ pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) ->
     );
     if *ha && managed.ha.is_none() {
         power::put_under_ha(name).with_context(|| {
-            format!("{name} is switched; repeat `lunfs ha add {}`", quoted(name))
+            format!("{name} is switched; repeat {add}", add = advice!("lunfs ha add {}", name))
         })?;
     }
     let next = census::of_xml(&definition)?;

@@ -14,9 +14,9 @@ use lunfs_ha::admin::workloads;
 use lunfs_ha::site::Site;
 use lunfs_mover::plan::digest;
 use lunfs_paths::series;
+use lunfs_rules::advice;
 use lunfs_rules::census::{Census, KnownVm};
 use lunfs_rules::disk_state::Operation;
-use lunfs_rules::quoted;
 use lunfs_terminal::out::errln;
 use lunfs_vm::census::{self, Users};
 use lunfs_vm::libvirt::{Domain, Libvirt};
@@ -120,8 +120,8 @@ impl Managed {
             is_only_here && self.ha.is_none(),
             Invalid,
             "each machine has its own UEFI variables or TPM of {name}, and those of this one may \
-             be outdated. Where it has last run, run `lunfs vm add --last-ran-here {}`",
-            quoted(name)
+             be outdated. Where it has last run, run {add}",
+            add = advice!("lunfs vm add --last-ran-here {}", name)
         );
         Ok(())
     }

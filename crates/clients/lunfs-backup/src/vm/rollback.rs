@@ -25,8 +25,8 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_mover::points;
 use lunfs_paths::series;
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::Operation;
-use lunfs_rules::quoted;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{FILE_EXPORTS, random_bytes};
 use lunfs_terminal::out::errln;
@@ -173,9 +173,9 @@ pub fn run(
     require!(
         managed.ha.is_none() || !has_local_state(&Xml::parse(&text)?.files())?,
         Unsupported,
-        "{vm} had state on one machine then, which HA refuses; nothing was done. Run `lunfs ha \
-         remove {}` first",
-        quoted(vm)
+        "{vm} had state on one machine then, which HA refuses; nothing was done. Run {remove} \
+         first",
+        remove = advice!("lunfs ha remove {}", vm)
     );
     let states = states(&text, &saved)?;
     let check = || {
@@ -203,10 +203,9 @@ pub fn run(
     let was_settled = disks.iter().all(|disk| ensure_settled(Some(vm), disk).is_ok());
     let unfinished = || {
         format!(
-            "the rollback of {vm} is unfinished, and the VM cannot start until `lunfs vm snapshot \
-             rollback {} {}` succeeds",
-            quoted(vm),
-            quoted(name)
+            "the rollback of {vm} is unfinished, and the VM cannot start until {rollback} \
+             succeeds",
+            rollback = advice!("lunfs vm snapshot rollback {} {}", vm, name)
         )
     };
     let begun = set_marks(disks, Some(name))

@@ -16,8 +16,8 @@ use lunfs_mover::plan::OF_VM;
 use lunfs_mover::points::{self, NewPoint, Point};
 use lunfs_mover::snapshots::{self, Leaving, Mode};
 use lunfs_paths::series;
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::Operation;
-use lunfs_rules::quoted;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
 use lunfs_vm::proxmox::Task;
@@ -116,8 +116,8 @@ impl Snapshot {
             Some(snapshot) => Ok(snapshot),
             None => refuse!(
                 NotFound,
-                "{vm} has no snapshot {name}; `lunfs vm snapshot list {}` lists them",
-                quoted(vm)
+                "{vm} has no snapshot {name}; {list} lists them",
+                list = advice!("lunfs vm snapshot list {}", vm)
             ),
         }
     }

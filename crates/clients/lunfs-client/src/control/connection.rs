@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lunfs_api::{Call, Request, Response};
+use lunfs_rules::advice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -150,8 +151,9 @@ impl Connection {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 let (point, seconds) = (self.point.display(), timeout.as_secs_f32());
                 Err(HostError::timeout(format!(
-                    "the daemon of {point} has not responded for {seconds} s; its log \
-                     shows what it waits for, and `lunfs unmount --force {point}` ends it"
+                    "the daemon of {point} has not responded for {seconds} s; its log shows what \
+                     it waits for, and {force} ends it",
+                    force = advice!("lunfs unmount --force {}", point)
                 )))
             }
             Err(e) => Err(HostError::io(self.error_context(), e)),
@@ -179,13 +181,15 @@ fn unreachable_server(mount: &Mount, error: io::Error) -> HostError {
         }
         io::ErrorKind::WouldBlock => {
             return HostError::timeout(format!(
-                "the daemon of {point} accepts no connections; `lunfs unmount --force \
-                 {point}` ends it"
+                "the daemon of {point} accepts no connections; {force} ends it",
+                force = advice!("lunfs unmount --force {}", point)
             ));
         }
         _ => format!(
-            "cannot reach the daemon of {point}; if it is dead, `lunfs unmount {point}` \
-             removes the mount, otherwise `lunfs unmount --force {point}` does"
+            "cannot reach the daemon of {point}; if it is dead, {unmount} removes the mount, \
+             otherwise {force} does",
+            unmount = advice!("lunfs unmount {}", point),
+            force = advice!("lunfs unmount --force {}", point)
         ),
     };
     HostError::io(what, error)

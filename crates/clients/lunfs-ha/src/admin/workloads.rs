@@ -6,8 +6,8 @@ use anyhow::Result;
 use lunfs_api::ha::{self, WorkloadState};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
+use lunfs_rules::advice;
 use lunfs_rules::ha::records::{Catalog, Wanted};
-use lunfs_rules::quoted;
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::Domain;
 
@@ -66,8 +66,8 @@ pub fn remove(site: &Site, name: &str) -> Result<ha::Workload> {
         require!(
             workload.is_domain || is_stopped || last.state == WorkloadState::Dormant,
             Busy,
-            "{name} is a command that may be running; run `lunfs ha stop {}` first",
-            quoted(name)
+            "{name} is a command that may be running; run {stop} first",
+            stop = advice!("lunfs ha stop {}", name)
         );
         table.workloads.remove(name);
         Ok(table.clone())
@@ -184,8 +184,8 @@ pub fn ensure_not_due(site: &Site, name: &str) -> Result<()> {
     require!(
         !table::get(&mut site.table()?, name)?.is_due(),
         Busy,
-        "HA keeps {name} running; nothing was done. Run `lunfs ha stop {}` first",
-        quoted(name)
+        "HA keeps {name} running; nothing was done. Run {stop} first",
+        stop = advice!("lunfs ha stop {}", name)
     );
     Ok(())
 }
@@ -229,8 +229,8 @@ pub fn shut_down(site: &Site, name: &str, limit: Duration) -> Result<bool> {
         require!(
             workload.wanted == Wanted::Started || workload.is_stopped_patiently(),
             Busy,
-            "HA is stopping it, and may kill it. Wait for that, or run `lunfs ha start {}`",
-            quoted(name)
+            "HA is stopping it, and may kill it. Wait for that, or run {start}",
+            start = advice!("lunfs ha start {}", name)
         );
         workload.stop_patiently();
         Ok(())

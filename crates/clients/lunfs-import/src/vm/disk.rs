@@ -19,6 +19,7 @@ use lunfs_mover::plan::{TEMPORARY, digest, id_of};
 use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::{instant, snapshots};
+use lunfs_rules::advice;
 use lunfs_terminal::out::errln;
 
 use super::inspect::{self, BASE_SNAPSHOT, milestone_name, whole_identity};
@@ -138,7 +139,10 @@ impl<'a> Transfer<'a> {
         } else if self.keeps_snapshots() && self.lacks_snapshots()? {
             "lacks the snapshots"
         } else {
-            let why = format!("{shown} still needs its source: `lunfs disk fill {shown}` waits");
+            let why = format!(
+                "{shown} still needs its source: {fill} waits",
+                fill = advice!("lunfs disk fill {}", shown)
+            );
             let is_instant = self.import.order.mode == Mode::Instant;
             return Ok((source.is_some() && !is_instant).then_some(why));
         };

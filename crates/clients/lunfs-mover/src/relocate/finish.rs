@@ -8,6 +8,7 @@ use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{History, Role, RoleKind};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{is_refused_by, refuse, require};
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::relocation::{MoveStep, Outcome};
 use lunfs_sys::run::export_names::create_directories;
@@ -77,8 +78,9 @@ impl<'a> Finish<'a> {
             let (from, path, here) = (source.shown(), &peer.path, to.shown());
             refuse!(
                 Invalid,
-                "{from} has moved to {path}, and {here} is not that disk. If it is lost, `lunfs \
-                 disk promote --force {from}` goes back to the state at the move"
+                "{from} has moved to {path}, and {here} is not that disk. If it is lost, {force} \
+                 goes back to the state at the move",
+                force = advice!("lunfs disk promote --force {}", from)
             );
         };
         self.is_incoming = has_role(&history, &RoleKind::Incoming, &id);
@@ -111,7 +113,8 @@ impl<'a> Finish<'a> {
                 !self.is_incoming,
                 Failed,
                 "neither daemon has continued {path}; their logs say why. `lunfs restart` tries \
-                 again; otherwise stop its VM, and run `lunfs unexport --force {path}`"
+                 again; otherwise stop its VM, and run {force}",
+                force = advice!("lunfs unexport --force {}", path)
             );
         }
         Ok(())

@@ -21,7 +21,8 @@ pub(super) fn is_linked(disk: &Disk) -> Result<bool> {
     Ok(disk.xattr(LINKED_XATTR)?.is_some())
 }
 
-pub(super) fn note_linked(disk: &Disk) -> Result<()> {
+/// Makes the next move of a disk leave a link at its old name.
+pub fn note_linked(disk: &Disk) -> Result<()> {
     set_flag(disk, LINKED_XATTR, true)?;
     disk.call(request::Sync).map(drop)
 }

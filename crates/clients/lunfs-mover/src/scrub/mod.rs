@@ -34,6 +34,7 @@ use lunfs_api::scrub::{Finding, Summary};
 use lunfs_client::disk::{Disk, call};
 use lunfs_client::failure::{is_no_disk, require};
 use lunfs_format::xattr::SCRUB_XATTR;
+use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use rustix::io::Errno;
@@ -75,7 +76,8 @@ impl Scrub {
         require!(
             is_known,
             UnknownRequest,
-            "the daemon of {point} is too old: run `lunfs restart {point}`"
+            "the daemon of {point} is too old: run {restart}",
+            restart = advice!("lunfs restart {}", point)
         );
         Scrub::of(Store::lock(mount)?)
     }

@@ -6,6 +6,7 @@
 
 mod directory;
 mod http;
+mod location;
 mod rest;
 pub mod s3;
 mod tls;
@@ -13,8 +14,9 @@ mod tls;
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 
+pub use self::location::{Bucket, Location};
 use crate::id::Id;
 
 /// The kinds of files, other than `config`.
@@ -98,16 +100,12 @@ pub struct Access<'a> {
 
 /// The backend of a location in restic's notation, and its name without a password.
 pub fn open(location: &str, access: Access<'_>) -> Result<(Box<dyn Backend>, String)> {
-    let directory = |path: &str| Box::new(directory::Directory(path.into()));
-    Ok(match location.split_once(':').filter(|(scheme, _)| !scheme.contains('/')) {
-        None => (directory(location), location.into()),
-        Some(("local", path)) => (directory(path), path.into()),
-        Some(("rest", url)) => {
-            let rest = rest::Rest::new(url, access)?;
-            let shown = format!("rest:{}", rest.url);
-            (Box::new(rest), shown)
-        }
-        Some(("s3", url)) => (Box::new(s3::S3::new(url, access)?), location.into()),
-        Some(_) => bail!("a repository is a directory, rest:URL or s3:URL"),
-    })
+    let location = Location::parse(location)?;
+    let name = location.name();
+    let backend: Box<dyn Backend> = match location {
+        Location::Directory(path) => Box::new(directory::Directory(path.into())),
+        Location::Rest { url, login } => Box::new(rest::Rest::new(url, login, access)?),
+        Location::S3(bucket) => Box::new(s3::S3::new(bucket, access)?),
+    };
+    Ok((backend, name))
 }

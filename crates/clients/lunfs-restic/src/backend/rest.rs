@@ -16,7 +16,7 @@ const VERSION_2: &str = "application/vnd.x.restic.rest.v2";
 
 pub struct Rest {
     /// Without user and password.
-    pub url: String,
+    url: String,
     authorization: Option<String>,
     client: Client,
 }
@@ -28,19 +28,8 @@ enum Listed {
     Version2 { name: String, size: u64 },
 }
 
-/// The login of a URL without its scheme, and the rest. A path may have an `@` too.
-fn split_login(url: &str) -> (Option<&str>, &str) {
-    let server = url.split('/').next().unwrap_or_default();
-    let is_port = |text: &str| text.ends_with(']') || text.parse::<u16>().is_ok();
-    let has_slash_in_password = server.rsplit_once(':').is_some_and(|(_, port)| !is_port(port));
-    let at = server.rfind('@').or(url.rfind('@').filter(|_| has_slash_in_password));
-    at.map_or((None, url), |at| (Some(&url[..at]), &url[at + 1..]))
-}
-
 impl Rest {
-    pub fn new(url: &str, access: Access<'_>) -> Result<Rest> {
-        let (scheme, rest) = url.split_once("://").context("rest: needs a URL")?;
-        let (login, place) = split_login(rest);
+    pub fn new(url: String, login: Option<&str>, access: Access<'_>) -> Result<Rest> {
         let [user, password] =
             ["RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"].map(access.variable);
         let named =
@@ -51,7 +40,6 @@ impl Rest {
             })
             .or(named)
             .map(|login| format!("Basic {}", STANDARD.encode(login)));
-        let url = format!("{scheme}://{}", place.trim_end_matches('/'));
         Ok(Rest { client: Client::new(&url, access)?, url, authorization })
     }
 
@@ -123,21 +111,5 @@ impl Backend for Rest {
             }
         }
         Ok(files)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_login_ends_before_the_server() {
-        for (url, login) in [
-            ("h:80/me@x", None),
-            ("[::1]/me@x", None),
-            ("me:p@ss@h/me@x", Some("me:p@ss")),
-            ("me:a/b@h/", Some("me:a/b")),
-        ] {
-            let (found, _) = super::split_login(url);
-            assert_eq!(found, login);
-        }
     }
 }

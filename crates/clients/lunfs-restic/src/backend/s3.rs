@@ -10,7 +10,8 @@ use md5::{Digest as _, Md5};
 use ring::hmac;
 use ureq::http::Method;
 
-use super::http::{Client, Headers, Reply, Request, range_header, unescaped};
+use super::http::{Client, Headers, Reply, Request, range_header};
+use super::location::Bucket;
 use super::{Access, Backend, File, Kind};
 use crate::id::Id;
 
@@ -115,18 +116,8 @@ impl Signer {
 }
 
 impl S3 {
-    pub fn new(url: &str, access: Access<'_>) -> Result<S3> {
-        let (scheme, rest) =
-            url.split_once("://").unwrap_or(("https", url.trim_start_matches('/')));
-        let (host, path) = rest.split_once('/').context("s3: needs a server and a bucket")?;
-        let has_keys = host.contains('@') || path.contains('@') && host.contains(':');
-        ensure!(!has_keys, "the keys of S3 belong in the environment, not in its URL");
-        // restic decodes only the form with a scheme.
-        let path =
-            if url.contains("://") { String::from_utf8(unescaped(path))? } else { path.into() };
-        let mut parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
-        let bucket = parts.next().context("s3: needs a bucket")?;
-        let prefix = parts.map(|part| format!("{part}/")).collect();
+    pub fn new(bucket: Bucket<'_>, access: Access<'_>) -> Result<S3> {
+        let Bucket { scheme, host, name: bucket, prefix, .. } = bucket;
         let needed = |names: [&str; 4]| {
             names
                 .into_iter()
@@ -152,13 +143,7 @@ impl S3 {
             token: (access.variable)("AWS_SESSION_TOKEN"),
         };
         let client = Client::new(&format!("{scheme}:"), access)?;
-        Ok(S3 {
-            scheme: scheme.into(),
-            bucket: bucket.into(),
-            prefix,
-            signer: signer.into(),
-            client,
-        })
+        Ok(S3 { scheme: scheme.into(), bucket, prefix, signer: signer.into(), client })
     }
 
     fn signer(&self) -> MutexGuard<'_, Signer> {

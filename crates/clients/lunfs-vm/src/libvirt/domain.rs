@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use lunfs_client::local_files::{modified, names_in, read};
 use lunfs_client::process::Process;
-use lunfs_rules::quoted;
+use lunfs_rules::advice;
 use rustix::process::Signal;
 
 use super::xml::Xml;
@@ -21,7 +21,7 @@ pub const RUNNING: &str = "/run/libvirt/qemu";
 /// The configs.
 pub(super) const DEFINED: &str = "/etc/libvirt/qemu";
 /// A directory for each domain, with a file for each snapshot.
-const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+pub(super) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
 /// What libvirt replaces in the name of a PID file, and in that of no other file.
 const ESCAPES: [(&str, &str); 5] =
     [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("'", "&apos;"), ("\"", "&quot;")];
@@ -210,7 +210,10 @@ impl Domain {
 
     /// Says how a state that libvirt has saved is discarded, for people.
     pub fn how_to_discard_save(&self) -> String {
-        format!("`virsh managedsave-remove {}` discards a managed save", quoted(&self.name))
+        format!(
+            "{managedsave_remove} discards a managed save",
+            managedsave_remove = advice!("virsh managedsave-remove {}", self.name)
+        )
     }
 
     /// Asks its guest to shut down.

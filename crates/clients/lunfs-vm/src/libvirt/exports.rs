@@ -14,6 +14,7 @@ use lunfs_client::failure::{failure_of, is_no_disk, refuse, require};
 use lunfs_client::local_files::read_note;
 use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{finish, resolve, series};
+use lunfs_rules::advice;
 use lunfs_sys::{Mount, SOCKET_EXPORTS};
 use lunfs_terminal::out::errln;
 
@@ -120,7 +121,8 @@ impl switch::Files for Volumes {
         if !resolve::disk(Path::new(path)).and_then(|disk| disk.is_anchored()).unwrap_or(false) {
             errln!(
                 "{path} is shareable, but not anchored, so its guests wait for each other or get \
-                 I/O errors: run `lunfs disk share --anchor {path}` before they start"
+                 I/O errors: run {share} before they start",
+                share = advice!("lunfs disk share --anchor {}", path)
             );
         }
     }

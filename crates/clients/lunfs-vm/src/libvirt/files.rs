@@ -9,7 +9,7 @@ use lunfs_client::local_files::{names_in, read};
 use lunfs_paths::resolve;
 use roxmltree::Node;
 
-use super::domain::DEFINED;
+use super::domain::{DEFINED, SNAPSHOTS};
 use super::pools::{self, PoolKind};
 use super::xml::{Layer, Place, TpmState, Xml, child, exported_file};
 use crate::attach::backing::chain_of;
@@ -197,8 +197,8 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 /// The names of the domains that open each path without an export.
 pub type DirectFiles = BTreeMap<PathBuf, BTreeSet<String>>;
 
-/// The files that this machine's domains open without libvirt's hook: each by its real path
-/// and as it is written.
+/// The files that this machine's domains open without libvirt's hook, also after a revert to one of
+/// their snapshots: each by its real path and as it is written.
 ///
 /// A definition that cannot be read may name any file, so the result then has the mount point of
 /// each volume, with the error. Unlike a failure, that also reaches the workers of other machines,
@@ -208,7 +208,16 @@ pub fn direct_files() -> DirectFiles {
         let mounts = lunfs_sys::mounts().unwrap_or_default().into_iter();
         mounts.filter(lunfs_sys::Mount::is_volume).map(|mount| mount.point).collect()
     };
-    direct_files_in(DEFINED.as_ref(), points)
+    let snapshots = if_found(std::fs::read_dir(SNAPSHOTS))
+        .and_then(|all| all.into_iter().flatten().map(|entry| Ok(entry?.path())).collect());
+    let mut all = direct_files_in(DEFINED.as_ref(), points);
+    // Listing a directory that has failed once fails again, with the effect above.
+    for dir in snapshots.unwrap_or_else(|_| vec![PathBuf::from(SNAPSHOTS)]) {
+        for (path, names) in direct_files_in(&dir, points) {
+            all.entry(path).or_default().extend(names);
+        }
+    }
+    all
 }
 
 fn direct_files_in(configs: &Path, points: impl Fn() -> Vec<PathBuf>) -> DirectFiles {
@@ -232,7 +241,13 @@ fn add_files(config: &Path, all: &mut DirectFiles) -> Result<()> {
     let Some(text) = read(config)? else { return Ok(()) };
     let xml = Xml::parse(&text).with_context(|| format!("cannot read {}", config.display()))?;
     let name = xml.name().unwrap_or_default();
-    for file in xml.files() {
+    let mut files = xml.files();
+    // A drain reads the images on volumes itself.
+    for overlay in xml.overlays().filter(|path| !crate::census::is_on_volume(path)) {
+        let chain = crate::census::backing_files(overlay)?.into_iter();
+        files.extend(chain.map(|path| File::new(Role::Backing, Attachment::Direct(path))));
+    }
+    for file in files {
         let path = match file.attachment {
             Attachment::Direct(_) | Attachment::Unknown(_) => {
                 file.named_path().map_or_else(|| file.find(), Ok)?

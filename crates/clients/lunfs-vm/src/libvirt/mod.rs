@@ -12,7 +12,7 @@
 //! | [`incoming`] | tells the destination of a migration from a start |
 //! | [`exports`], [`revert`] | what the hook does for them; also for a revert to a snapshot |
 //! | [`state`] | puts UEFI variables and the state of a TPM on a volume |
-//! | `setup` | what a machine needs for a volume |
+//! | `settings`, `setup` | reads `qemu.conf`; what a machine needs for a volume |
 //! | [`autostart`] | starts the domains that have lacked a volume at boot |
 //!
 //! libvirt has no lock that keeps a domain from migrating. So its lock is one on the volume of its
@@ -29,6 +29,7 @@ pub mod incoming;
 pub mod pools;
 pub mod revert;
 mod sectors;
+pub(crate) mod settings;
 pub(crate) mod setup;
 mod snapshot_guard;
 mod standby;
@@ -48,6 +49,7 @@ use lunfs_client::location::whole_mount;
 use lunfs_client::records::Records;
 use lunfs_client::wait::poll;
 use lunfs_mover::plan::digest;
+use lunfs_rules::advice;
 use lunfs_rules::ha::lock::Record;
 use lunfs_rules::quoted;
 use lunfs_sys::Mount;
@@ -75,9 +77,9 @@ pub fn adopt(name: &str, definition: &str, attachment: Option<Preferred>) -> Res
     define(&exports::for_new_domain(definition, attachment)?)?;
     if let Err(why) = state::complete(&Domain::named(name)) {
         errln!(
-            "{name}: its UEFI variables or its TPM are not exported from a volume: {why:#}. \
-             `lunfs vm add {}` tries again",
-            quoted(name)
+            "{name}: its UEFI variables or its TPM are not exported from a volume: {why:#}. {add} \
+             tries again",
+            add = advice!("lunfs vm add {}", name)
         );
     }
     Ok(())
@@ -90,7 +92,7 @@ pub fn define_command(path: &str) -> String {
 
 /// The same, with its files switched to their exports.
 pub fn define_with_exports_command(path: &str) -> String {
-    format!("lunfs libvirt-xml <'{}' | virsh define /dev/stdin", path.replace('\'', r"'\''"))
+    format!("lunfs libvirt-xml <{} | virsh define /dev/stdin", quoted(path))
 }
 
 /// The name of a domain's lock. Domains share 4,096 of them.

@@ -9,11 +9,11 @@ use lunfs_sys::FILE_EXPORTS;
 
 use super::domain::VIRSH;
 use super::pools::{self, DEFINED, PoolKind};
-use super::users::{QEMU_USERS, SETTINGS};
+use super::settings::{self, SETTINGS, SHARED};
+use super::users::QEMU_USERS;
 use super::xml::escape;
-use crate::setup::{Action, Found, List, Needs, Scope, Step, Text, Volume, is_below};
+use crate::setup::{Action, Entry, Found, Needs, Scope, Step, Volume, is_below};
 
-const KEY: &str = "shared_filesystems";
 const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 const HUGE_PAGES_AT_BOOT: &str = "/etc/tmpfiles.d/huge-pages.conf";
 
@@ -27,40 +27,18 @@ fn virsh(arguments: &[&str], input: &str) -> Action {
     Action::Run { words: words.collect(), input: input.into() }
 }
 
-/// The first setting of the shared file systems, which is the one that libvirt uses, with all that
-/// follows it.
-fn shared_in(settings: &str) -> Option<&str> {
-    let starts = settings.match_indices('\n').map(|(at, _)| at + 1);
-    let is_setting = |rest: &&str| rest.split(['=', '\n']).next().map(str::trim) == Some(KEY);
-    std::iter::once(0).chain(starts).map(|at| &settings[at..]).find(is_setting)
-}
-
-/// The start of a setting up to its bracket, and its entries. `None`: it is no list.
-fn list_of(setting: &str) -> Option<(&str, Vec<&str>)> {
-    let (start, rest) = setting.split_at(setting.lines().next()?.find('[')? + 1);
-    let mut parts = rest.split(['"', '\'']);
-    let mut entries = Vec::new();
-    while !parts.next()?.contains(']') {
-        entries.push(parts.next()?);
-    }
-    Some((start, entries))
-}
-
 /// Without these entries, libvirt refuses to migrate.
 fn shared_filesystems(point: &str) -> Result<[Step; 2]> {
     let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    let empty = format!("{KEY} = [] # lunfs");
-    let list = list_of(shared_in(&settings).unwrap_or(&empty));
+    let list = settings::shared(settings.as_bytes());
     // Running VMs go on. The restart also loads the hook.
     let restart = Action::restart("try-restart", &["libvirtd", "virtqemud"]);
     let step = |key: &str, scope, dir: &str| {
         let found = match &list {
-            Some((_, entries)) => Found::of(entries.iter().any(|entry| is_below(dir, entry))),
-            None => Found::Conflict(format!("{KEY} in {SETTINGS} is no list")),
+            Some(entries) => Found::of(entries.iter().any(|entry| is_below(dir, entry))),
+            None => Found::Conflict(format!("{SHARED} in {SETTINGS} is no list")),
         };
-        let list =
-            list.as_ref().map(|(start, _)| List { start: (*start).into(), empty: empty.clone() });
-        let entry = Text { path: SETTINGS.into(), list, text: format!(" \"{dir}\",") };
+        let entry = Entry::Shared(dir.into());
         Step {
             key: key.into(),
             what: format!("libvirt's settings name {dir} as shared"),
@@ -126,14 +104,13 @@ fn huge_pages() -> Result<Option<Step>> {
     let Some(setting) = read(HUGE_PAGES)? else { return Ok(None) };
     let is_on = !setting.contains("[never]") && !setting.contains("[deny]");
     let path = HUGE_PAGES_AT_BOOT;
-    let line =
-        Text { path: path.into(), list: None, text: format!("w {HUGE_PAGES} - - - - advise") };
+    let line = Entry::Line { path, line: format!("w {HUGE_PAGES} - - - - advise") };
     let is_listed = Path::new(path).try_exists()?;
     Ok(Some(Step {
         key: "huge-pages".into(),
         what: "the shared memory of VMs gets huge pages".into(),
         scope: Scope::Machine,
-        found: Found::of(is_on || is_listed),
+        found: if is_on && !is_listed { Found::Needless } else { Found::of(is_listed) },
         actions: vec![
             Action::Insert(line.clone()),
             // A container cannot change the setting, and `lunfs status` then warns.
@@ -153,20 +130,4 @@ pub fn needs(volume: &Volume<'_>) -> Result<Needs> {
         shared_user = shared_user.or(Account::User.find(user)?.map(|_| user));
     }
     Ok(Needs { steps, units: &["libvirt-guests.service", "lunfs-ha.service"], shared_user })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_list_of_shared_file_systems_counts() {
-        let settings = "#shared_filesystems = [ '/a' ]\n \
-                        shared_filesystems=[ \"/b]\",\n '/c' ] # '/d'\n\
-                        shared_filesystems = [ '/e' ]";
-        let wanted = (" shared_filesystems=[", vec!["/b]", "/c"]);
-        assert_eq!(shared_in(settings).and_then(list_of), Some(wanted));
-        assert_eq!(shared_in("user = 'a'"), None);
-        assert_eq!(list_of("shared_filesystems = '/a'\nother = []"), None);
-    }
 }

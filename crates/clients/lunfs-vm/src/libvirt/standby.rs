@@ -25,6 +25,32 @@ fn removal(node: Node<'_, '_>) -> Edit {
     (node.range(), String::new())
 }
 
+/// The edits after which libvirt chooses the ports, sockets and addresses of a device itself.
+fn without_addresses(device: Node<'_, '_>) -> Vec<Edit> {
+    let without = |node: Node<'_, '_>, names: &[&str]| {
+        let found = node.attributes().filter(|attribute| names.contains(&attribute.name()));
+        Vec::from_iter(found.map(|attribute| (attribute.range(), String::new())))
+    };
+    match (device.tag_name().name(), device.attribute("type")) {
+        ("graphics", Some("vnc" | "spice")) => {
+            let mut edits = without(device, &["port", "tlsPort", "autoport", "socket"]);
+            edits.extend(device.children().flat_map(|listen| without(listen, &["socket"])));
+            let fixed = device.attribute_node("websocket");
+            edits.extend(fixed.map(|port| (port.range_value(), "-1".into())));
+            if device.has_attribute("port") || device.has_attribute("autoport") {
+                let at = device.range().start + "<graphics".len();
+                edits.push((at..at, " autoport='yes'".into()));
+            }
+            edits
+        }
+        ("channel", Some("unix")) => Vec::from_iter(child(device, "source").map(removal)),
+        ("vsock", _) => Vec::from_iter(
+            child(device, "cid").map(|cid| (cid.range(), "<cid auto='yes'/>".into())),
+        ),
+        _ => Vec::new(),
+    }
+}
+
 impl ClonedDomain<'_> {
     /// Whether a device takes nothing from the original, and keeps a test isolated.
     fn may_have(&self, device: Node<'_, '_>) -> bool {
@@ -80,7 +106,9 @@ impl Xml<'_> {
         let domain = self.domain();
         let identity = format!("<name>{}</name><uuid>{}</uuid>", escape(clone.name), clone.uuid);
         let mut edits = Vec::from_iter(child(domain, "name").map(|name| (name.range(), identity)));
-        edits.extend(["uuid", "title"].iter().filter_map(|name| child(domain, name)).map(removal));
+        edits.extend(
+            ["uuid", "hwuuid", "title"].iter().filter_map(|name| child(domain, name)).map(removal),
+        );
         // libvirt refuses another UUID there, and guests identify themselves by the serial.
         let entries = child(domain, "sysinfo").into_iter().flat_map(|info| info.descendants());
         let is_identity = |entry: &Node<'_, '_>| match entry.attribute("name") {
@@ -100,6 +128,7 @@ impl Xml<'_> {
         };
         edits.extend(nics.flat_map(Node::descendants).filter(is_unique).map(removal));
         edits.extend(kept.iter().filter_map(|device| child(*device, "log")).map(removal));
+        edits.extend(kept.iter().flat_map(|device| without_addresses(*device)));
         let describe = |device: Node<'_, '_>| match Layer::of(device).and_then(|disk| disk.file()) {
             Some(file) => file.into(),
             None => format!("<{}>", device.tag_name().name()),
@@ -169,6 +198,20 @@ mod tests {
             ["/m/db.nvram", "/m/scratch", "<hostdev>", "/m/floppy", "<filesystem>"]
         );
         assert!(text.contains("br0") && !text.contains("<mac") && !text.contains("<log"), "{text}");
+    }
+
+    /// A clone could not start, or took the socket of its original's agent.
+    #[test]
+    fn a_clone_has_no_port_and_no_socket_of_its_original() {
+        let original = "<domain><name>db</name><hwuuid>77</hwuuid><devices>\
+            <graphics type='vnc' port='5977' autoport='no' websocket='5777' passwd='kept'/>\
+            <channel type='unix'><source mode='bind' path='/77'/><target name='agent'/></channel>\
+            <vsock><cid auto='no' address='77'/></vsock></devices></domain>";
+        let clone = ClonedDomain { name: "new", uuid: "2", files: &[], is_isolated: false };
+        let (text, _) = Xml::parse(original).unwrap().of_clone(&clone);
+        Xml::parse(&text).unwrap();
+        assert!(!text.contains("77") && !text.contains("'no'"), "{text}");
+        assert!(["autoport='yes'", "kept", "agent"].iter().all(|it| text.contains(it)), "{text}");
     }
 
     #[test]

@@ -4,9 +4,9 @@ use anyhow::Result;
 use lunfs_client::accounts::Account;
 use lunfs_client::local_files::read_note;
 
+use super::settings::{self, SETTINGS};
 use super::xml::{Xml, child};
 
-pub(super) const SETTINGS: &str = "/etc/libvirt/qemu.conf";
 /// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
 const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
 /// Those of QEMU: of Debian, and of Red Hat and SUSE.
@@ -17,17 +17,10 @@ pub fn id_of(user: &str) -> Result<u32> {
     Account::User.id(user.strip_prefix('+').unwrap_or(user))
 }
 
-/// The value of a key in libvirt's settings, of which the first one counts.
-fn setting<'s>(settings: &'s str, key: &str) -> Option<&'s str> {
-    let pairs = settings.lines().filter_map(|line| line.split_once('='));
-    let mut values = pairs.filter(|(name, _)| name.trim() == key).map(|(_, value)| value);
-    values.find_map(|value| value.split(['"', '\'']).nth(1))
-}
-
 fn configured(key: &str, defaults: [&str; 2]) -> Result<Option<u32>> {
     let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    match setting(&settings, key) {
-        Some(user) => id_of(user).map(Some),
+    match settings::string(settings.as_bytes(), key) {
+        Some(user) => id_of(&user).map(Some),
         None => defaults.iter().find_map(|user| Account::User.find(user).transpose()).transpose(),
     }
 }
@@ -54,9 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_setting_counts_unless_the_domain_names_its_user() {
-        let settings = "#user = \"d\"\nswtpm_user = \"e\"\n user='b' # \"c\"\nuser = \"a\"";
-        assert_eq!(setting(settings, "user"), Some("b"));
+    fn a_domain_may_name_its_user() {
         let label = "<seclabel type='static' model='dac'><label>+7:+8</label></seclabel>";
         let xml = format!("<domain>{label}</domain>");
         assert_eq!(of_qemu(&Xml::parse(&xml).unwrap()).unwrap(), Some(7));

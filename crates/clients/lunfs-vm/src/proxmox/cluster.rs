@@ -64,6 +64,13 @@ impl Storage {
     }
 }
 
+/// Whether the list has a storage of any type. `local` exists without an entry.
+pub fn has_storage(text: &str, id: &str) -> bool {
+    let sections = text.lines().filter(|line| line.starts_with(char::is_alphabetic));
+    id == "local"
+        || sections.filter_map(|line| line.split_once(':')).any(|(_, own)| own.trim() == id)
+}
+
 /// The storages that may be on a volume.
 pub fn storages(text: &str) -> Vec<Storage> {
     let (mut all, mut is_wanted) = (Vec::<Storage>::new(), false);

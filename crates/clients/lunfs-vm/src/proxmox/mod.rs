@@ -29,7 +29,7 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::{names_in, read};
 use lunfs_client::process::Process;
 use lunfs_client::wait::poll;
-use lunfs_rules::quoted;
+use lunfs_rules::advice;
 
 use self::cluster::{GUESTS, STORAGES, Storage};
 use self::config::{Config, Drive, DriveKind};
@@ -131,16 +131,17 @@ pub fn ensure_not_own(name: &str, task: Task<'_>) -> Result<()> {
     let command = match task {
         Task::Add => {
             format!(
-                "`qm disk move {vmid} DRIVE STORAGE` for each drive, and `ha-manager add {vmid}`"
-            )
+                "{move} for each drive, and {ha_manager}", move = advice!("qm disk move {} DRIVE STORAGE", vmid), ha_manager = advice!("ha-manager add {}", vmid))
         }
-        Task::Snapshot(name) => format!("`qm snapshot {vmid} {}`", quoted(name)),
-        Task::ListSnapshots => format!("`qm listsnapshot {vmid}`"),
-        Task::Rollback(name) => format!("`qm rollback {vmid} {}`", quoted(name)),
-        Task::DeleteSnapshot(name) => format!("`qm delsnapshot {vmid} {}`", quoted(name)),
-        Task::Clone(name) => format!("`qm clone {vmid} NEW_ID --name {}`", quoted(name)),
+        Task::Snapshot(name) => advice!("qm snapshot {} {}", vmid, name).to_string(),
+        Task::ListSnapshots => advice!("qm listsnapshot {}", vmid).to_string(),
+        Task::Rollback(name) => advice!("qm rollback {} {}", vmid, name).to_string(),
+        Task::DeleteSnapshot(name) => advice!("qm delsnapshot {} {}", vmid, name).to_string(),
+        Task::Clone(name) => advice!("qm clone {} NEW_ID --name {}", vmid, name).to_string(),
         Task::Delete => format!(
-            "`qm destroy {vmid} --purge`, and `lunfs expect remove backup vm/{vmid}` if needed"
+            "{destroy}, and {remove} if needed",
+            destroy = advice!("qm destroy {} --purge", vmid),
+            remove = advice!("lunfs expect remove backup vm/{}", vmid)
         ),
     };
     refuse!(Unsupported, "Proxmox VE does this itself; nothing was done. Run {command}")
@@ -234,9 +235,9 @@ pub(crate) fn ensure_large_sectors(disk: &Path) -> Result<()> {
                 refuse!(
                     Invalid,
                     "{} is anchored on a volume with sectors of {size} bytes, and a guest with \
-                     smaller ones would undo the writes of others: run `qm set {vmid} --args {}`",
+                     smaller ones would undo the writes of others: run {set}",
                     disk.display(),
-                    quoted(new.trim_start())
+                    set = advice!("qm set {} --args {}", vmid, new.trim_start())
                 );
             }
         }

@@ -12,6 +12,7 @@ use std::io::Write as _;
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::read;
+use lunfs_rules::advice;
 
 use super::config::Config;
 use super::{config_path, files, guests};
@@ -107,13 +108,17 @@ fn replace(path: &str, definition: &str) -> Result<()> {
 
 /// The commands that give up an unfinished VM, for people.
 pub fn discard_commands(vmid: u32) -> String {
-    format!("`qm unlock {vmid}` and `qm destroy {vmid}`")
+    format!(
+        "{unlock} and {destroy}",
+        unlock = advice!("qm unlock {}", vmid),
+        destroy = advice!("qm destroy {}", vmid)
+    )
 }
 
 /// The commands of a shell that add the VM whose configuration is in a file, and then remove that.
 /// The first fails if the ID is taken.
 pub fn register_commands(vmid: u32, path: &str, new_drives: &[(String, String)]) -> Vec<String> {
-    let path = format!("'{}'", path.replace('\'', r"'\''"));
+    let path = lunfs_rules::quoted(path);
     let add = format!("(set -C; cat {path} >{} && rm {path})", config_path(vmid));
     let options = new_drives.iter().map(|(key, value)| format!(" --{key} {value}"));
     let set = format!("[ ! -e {path} ] && qm set {vmid}{}", String::from_iter(options));

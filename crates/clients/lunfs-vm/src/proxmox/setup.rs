@@ -34,7 +34,8 @@ pub fn needs(Volume { point, name }: &Volume<'_>) -> Result<Needs> {
     let storage = Step {
         key: "proxmox-storage".into(),
         what: format!("the cluster has the storage {shown}"),
-        scope: Scope::Volume,
+        // A node without the plugin drops it when it next writes the list of storages.
+        scope: Scope::Boot,
         actions: Vec::from_iter((found == Found::Absent).then(|| Action::run(&add))),
         found,
         reversal: Vec::new(),

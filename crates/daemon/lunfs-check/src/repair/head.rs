@@ -5,7 +5,7 @@
 
 use lunfs_core::env::{Env, Lun};
 use lunfs_core::offline::{erase_intents, new_superblock, repair_mark, with_repair_mark};
-use lunfs_core::{Error, FormatOptions, Kind, Result, TracedVolume, Traces};
+use lunfs_core::{Error, FormatOptions, Kind, Result, TracedVolume, Traces, first_identity};
 use lunfs_format::{
     BLOCK, BlockNo, DecodeError, Geometry, Group, HEARTBEAT_START, Heartbeat, Locking, SECTOR,
     SIGNATURE, SLOT_COUNT_MAX, SUPERBLOCK_COPIES, Sizes, SlotNo, Superblock, Timing, is_blank,
@@ -38,8 +38,9 @@ pub(super) async fn find(
             let first = Superblock::decode(&first, SUPERBLOCK_COPIES[0]);
             let id = media.volume();
             let mark = repair_mark(first.as_ref().unwrap_or(&media.superblock));
+            let name = first_identity(id).to_string();
             // An interrupted repair has chosen already.
-            let is_chosen = chosen.map_or(mark.is_some(), |chosen| chosen == id.to_string());
+            let is_chosen = chosen.map_or(mark.is_some(), |chosen| chosen == name);
             if !is_chosen
                 && shows_other_volume(&media).await
                 && let Some(traces) = Traces::find_beside(lun, id).await?
@@ -48,8 +49,9 @@ pub(super) async fn find(
                 return Ok((other, true));
             }
             match chosen {
-                Some(chosen) if chosen != id.to_string() => {
-                    let why = format!("this is the volume {id}, not {chosen}; nothing was changed");
+                Some(chosen) if chosen != name => {
+                    let why =
+                        format!("this is the volume {name}, not {chosen}; nothing was changed");
                     return Err(Error::new(Kind::Invalid, why));
                 }
                 None if first.is_err() => Traces::ensure_alone(lun, id).await?,
@@ -121,7 +123,8 @@ async fn infer(env: &Env, lun: &dyn Lun, traces: &TracedVolume) -> Result<Option
     let new = new_superblock(env, &options)?;
     let has_grown = hosts.iter().any(|host| host.geometry_epoch > 1);
     let geometry_epoch = if has_grown { new.volume_blocks } else { 1 };
-    Ok(Some(Superblock { volume: traces.id, identity: traces.id, geometry_epoch, ..new }))
+    let inferred = Superblock { volume: traces.id, geometry_epoch, ..new };
+    Ok(Some(inferred.with_identity(first_identity(traces.id))))
 }
 
 /// Writes the copies that are not `superblock`. If the first was lost, removes what would make

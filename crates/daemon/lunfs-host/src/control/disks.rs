@@ -11,6 +11,7 @@ use lunfs_core::{
     Attr, DiskVersion, Error, Figures, FileId, FileKind, Kind, NewFile, Result, SnapshotStatus,
 };
 use lunfs_format::{BLOCK, Timestamp};
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::process::process_name;
 use lunfs_sys::text::{decode, encode};
@@ -83,6 +84,7 @@ impl Server {
         }
         let created = self.volume.disks.convert_to_disk(dir.id, &name).await;
         let created = created.map_err(|e| self.with_context(path, e))?;
+        crate::privacy::close_to_others(&self.volume, created.id).await?;
         self.sync_and_describe(path, created).await
     }
 
@@ -210,8 +212,9 @@ impl Server {
     fn has_snapshots_error(&self, path: &str) -> Error {
         let shown = self.display_path(path);
         let why = format!(
-            "{shown} has snapshots, which would be deleted with it; nothing was done. `lunfs \
-             snapshot list {shown}` shows them"
+            "{shown} has snapshots, which would be deleted with it; nothing was done. {list} \
+             shows them",
+            list = advice!("lunfs snapshot list {}", shown)
         );
         Error::new(Kind::NotEmpty, why)
     }
@@ -405,7 +408,9 @@ impl Server {
             let remedy = match self.jobs.creating(path) {
                 Some(id) if fact.condition == Condition::Creating => {
                     format!(
-                        "`lunfs job wait {id}` waits for it, and `lunfs job cancel {id}` ends it"
+                        "{wait} waits for it, and {cancel} ends it",
+                        wait = advice!("lunfs job wait {}", id),
+                        cancel = advice!("lunfs job cancel {}", id)
                     )
                 }
                 _ => fact.remedy(&shown),
@@ -418,10 +423,16 @@ impl Server {
         let Error { kind, what, .. } = error;
         let next = match kind {
             Kind::NotFound => {
-                format!("; nothing was done. `lunfs snapshot list {shown}` lists its snapshots")
+                format!(
+                    "; nothing was done. {list} lists its snapshots",
+                    list = advice!("lunfs snapshot list {}", shown)
+                )
             }
             Kind::NoSpace => {
-                format!("; nothing was done: free some space. `lunfs info {point}` shows the space")
+                format!(
+                    "; nothing was done: free some space. {info} shows the space",
+                    info = advice!("lunfs info {}", point)
+                )
             }
             Kind::Busy
             | Kind::Exists

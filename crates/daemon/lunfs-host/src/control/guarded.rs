@@ -97,7 +97,7 @@ impl Server {
         let (me, superblock) = (self.volume.me(), self.volume.superblock());
         Lease {
             volume: superblock.identity.to_string(),
-            is_resignatured: superblock.identity != superblock.volume,
+            is_resignatured: superblock.identity != lunfs_core::first_identity(superblock.volume),
             is_leaving: boottime() < self.reports.leaving_until.get(),
             host: self.config.name.clone(),
             slot: me.slot.0,

@@ -10,6 +10,7 @@
 //! | `cause` | why the daemon of a dead mount has ended |
 //! | `force` | forced unmount of an unresponsive daemon |
 
+pub mod earlier_boot;
 pub mod history;
 pub mod parent;
 pub mod rejoin;

@@ -63,6 +63,15 @@ pub fn examine(path: &Path, predecessor: Option<&Predecessor>) -> Result<Reading
     }
 }
 
+/// Whether the LUN at `path` lacks what it has confirmed to a daemon of an earlier boot. Another
+/// volume proves nothing, nor does a damaged slot.
+pub fn has_gone_back(path: &Path, daemon: &Predecessor) -> Result<bool> {
+    let source = Arc::new(Source::open(path, Access::ReadOnly)?);
+    let Some(slots) = Heartbeats::try_of(&source)? else { return Ok(false) };
+    let is_same = fingerprint(slots.superblock()) == daemon.announced.fingerprint;
+    Ok(is_same && slots.read(SlotNo(daemon.announced.slot)).is_some_and(|it| daemon.is_after(&it)))
+}
+
 fn unreadable(what: &str) -> HostError {
     HostError::new(format!("{what} is unreadable or damaged"))
 }
@@ -79,7 +88,7 @@ impl Predecessor {
         let slot = SlotNo(self.announced.slot);
         let found = slots.read(slot).ok_or_else(|| unreadable("the slot of this host"))?;
         let has_ended = found.incarnation.0 > self.announced.incarnation;
-        if !has_ended && !self.is_current_in(&found) {
+        if self.is_after(&found) {
             return Ok(Err(Refusal::RolledBack));
         }
         let is_on_array = superblock.device_identity.is_some() && !is_image;
@@ -92,6 +101,11 @@ impl Predecessor {
         // A local host takes over any dead daemon at once, and has awaited its writes.
         let is_taken_over = is_on_array && (has_ended || found.state == HeartbeatState::Claimed);
         Ok(Ok(LunState { is_drained, late_writes, is_in_use, is_taken_over }))
+    }
+
+    /// Whether its slot is older than this daemon has known it.
+    fn is_after(&self, found: &Heartbeat) -> bool {
+        found.incarnation.0 <= self.announced.incarnation && !self.is_current_in(found)
     }
 
     /// Whether a slot has this daemon, and none of its confirmed heartbeats is missing.

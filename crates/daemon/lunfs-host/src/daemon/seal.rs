@@ -15,6 +15,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lunfs_rules::advice;
 use lunfs_sys::mounts;
 use rustix::fs::{
     CWD, IFlags, Mode, OFlags, StatVfsMountFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr,
@@ -65,7 +66,7 @@ impl Drop for Seal {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.dir.as_ref().map(clear) {
             let dir = self.point.display();
-            tracing::error!(event = "restart", %error, "after the unmount, run `chattr -i {dir}`");
+            tracing::error!(event = "restart", %error, "after the unmount, run {chattr}", chattr = advice!("chattr -i {}", dir));
         }
     }
 }

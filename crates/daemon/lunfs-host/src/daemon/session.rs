@@ -24,6 +24,7 @@ use lunfs_api::reply::Unmounted;
 use lunfs_api::{ErrorKind, Response, request};
 use lunfs_core::export::redo_log::WaitingVm;
 use lunfs_core::{StopReason, Volume};
+use lunfs_rules::advice;
 use lunfs_sys::mount_table::mounted_at;
 use lunfs_sys::run::cause;
 use lunfs_sys::{HostError, Mount, Result, Signals};
@@ -335,10 +336,10 @@ impl Session {
         }
         format!(
             "the mount at {} is gone, but the file system is in use elsewhere, by {}. Its daemon \
-             exits after the last user; `kill {}` forces it to exit now",
+             exits after the last user; {kill} forces it to exit now",
             mount.point.display(),
             names.join("; "),
-            std::process::id()
+            kill = advice!("kill {}", std::process::id())
         )
     }
 

@@ -186,14 +186,15 @@ impl Context<'_> {
     }
 
     async fn dispatch(&self, operation: Operation) -> FuseResult<Vec<u8>> {
-        let Context { server, node, .. } = *self;
+        let Context { server, node, recipient: Recipient { thread, .. }, .. } = *self;
         let empty = |()| Vec::new();
         match operation {
             Operation::Lookup { name } => self.lookup(name).await,
             Operation::Getattr { handle } => self.getattr(handle).await,
             Operation::Setattr { handle, mut set, atime, mtime } => {
                 (set.atime, set.mtime) = (atime.map(timestamp), mtime.map(timestamp));
-                let changed = Box::pin(server.setattr(node, handle, set, self.writer())).await;
+                let changed =
+                    Box::pin(server.setattr(node, handle, set, self.writer(), thread)).await;
                 changed.map(|entry| encode::attributes(&entry))
             }
             Operation::Readlink => server.readlink(node).await,
@@ -203,8 +204,14 @@ impl Context<'_> {
             | Operation::Link { .. }
             | Operation::Create { .. }
             | Operation::Tmpfile { .. } => Box::pin(self.create_node(operation)).await,
-            Operation::Unlink { name } => server.unlink(node, name).await.map(empty),
-            Operation::Rmdir { name } => server.rmdir(node, name).await.map(empty),
+            Operation::Unlink { name } => {
+                server.unlink(node, name).await?;
+                self.commit_names().await.map(empty)
+            }
+            Operation::Rmdir { name } => {
+                server.rmdir(node, name).await?;
+                self.commit_names().await.map(empty)
+            }
             Operation::Rename { name, to, to_name, mut mode } => {
                 if let RenameMode::Whiteout { uid, gid, .. } = &mut mode {
                     (*uid, *gid) = (self.owner.uid, self.owner.gid);
@@ -217,9 +224,13 @@ impl Context<'_> {
             Operation::Getxattr { name, size } => server.get_xattr(node, name, size).await,
             Operation::Listxattr { size } => server.list_xattrs(node, size).await,
             Operation::Setxattr { name, value, mode, keeps_set_gid } => {
-                server.set_xattr(node, name, value, mode, keeps_set_gid).await.map(empty)
+                server.set_xattr(node, name, value, mode, keeps_set_gid).await?;
+                server.commit_attributes(server.file(node)?, thread).await.map(empty)
             }
-            Operation::Removexattr { name } => server.remove_xattr(node, name).await.map(empty),
+            Operation::Removexattr { name } => {
+                server.remove_xattr(node, name).await?;
+                server.commit_attributes(server.file(node)?, thread).await.map(empty)
+            }
             Operation::Open { flags } if is_refresh(flags) => {
                 let opening = Box::pin(server.open_for_refresh(self.recipient.thread, node, flags));
                 opening.await.map(|(handle, mode)| encode::opened(handle, open_flags(mode)))
@@ -249,11 +260,15 @@ impl Context<'_> {
             Operation::Create { name, mode, umask, is_exclusive, flags } => {
                 let new = self.new_file(FileKind::File, mode, umask);
                 let (entry, opened) = server.create(node, &name, new, is_exclusive, flags).await?;
+                if let Err(error) = self.commit_names().await {
+                    server.close(opened.0).await;
+                    return Err(error);
+                }
                 let entry = server.grant_added((node, name), entry, recipient);
                 return Ok(encode::created(&entry, opened.0, open_flags(opened.1)));
             }
             Operation::Link { from, name } => {
-                let entry = server.link(from, node, &name).await?;
+                let entry = server.link(from, node, &name, recipient.thread).await?;
                 return Ok(encode::entry(&server.grant_linked((node, name), entry, recipient)));
             }
             Operation::Symlink { name, target } => {
@@ -268,7 +283,12 @@ impl Context<'_> {
             other => unreachable!("{other:?} creates no file"),
         };
         let entry = server.create_node(node, &name, new).await?;
+        self.commit_names().await?;
         Ok(encode::entry(&server.grant_added((node, name), entry, recipient)))
+    }
+
+    async fn commit_names(&self) -> FuseResult<()> {
+        self.server.commit(self.server.file(self.node)?, self.recipient.thread).await
     }
 
     async fn dispatch_on_handle(&self, operation: Operation) -> FuseResult<Vec<u8>> {

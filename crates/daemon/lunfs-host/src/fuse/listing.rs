@@ -67,6 +67,6 @@ impl Server {
             return None;
         }
         let name = (self.nodes.borrow().number(dir), entry.name.clone());
-        Some(self.grant_entry(name, self.named_entry(attr, &entry.name), to))
+        Some(self.grant_entry(name, self.entry(attr), to))
     }
 }

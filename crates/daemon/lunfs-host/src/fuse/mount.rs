@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lunfs_core::Volume;
+use lunfs_rules::advice;
 use lunfs_sys::mount_table::{self, FILE_SYSTEM};
 use lunfs_sys::text::decode;
 use lunfs_sys::{HostError, Mount, Result};
@@ -85,7 +86,10 @@ fn free_mount_point(wanted: &Path) -> Result<PathBuf> {
     let point = fs::canonicalize(wanted).map_err(|e| {
         let hint = match e.raw_os_error() {
             Some(libc::ENOTCONN) => {
-                format!("; a dead mount is there, `lunfs unmount {shown}` removes it")
+                format!(
+                    "; a dead mount is there, {unmount} removes it",
+                    unmount = advice!("lunfs unmount {}", shown)
+                )
             }
             _ => String::new(),
         };
@@ -94,9 +98,9 @@ fn free_mount_point(wanted: &Path) -> Result<PathBuf> {
     // The mount table comes first: a dead mount answers `stat` for a second, and then fails it.
     if let Some(mount) = mount_table::mounted_at(&point)?.filter(Mount::is_volume) {
         return Err(HostError::new(format!(
-            "{} is mounted at {shown} already; if that mount is dead, `lunfs unmount {shown}` \
-             removes it",
-            mount.source
+            "{} is mounted at {shown} already; if that mount is dead, {unmount} removes it",
+            mount.source,
+            unmount = advice!("lunfs unmount {}", shown)
         )));
     }
     if !point.is_dir() {

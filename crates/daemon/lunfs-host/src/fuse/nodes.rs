@@ -1,12 +1,8 @@
 //! The kernel's references: nodes with their lookup counts, and open handles.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
 
 use lunfs_core::{Access, FileId, FileKind};
-use lunfs_rules::vm_files::{self, IMAGE_BYTES_MIN};
 use rustix::io::Errno;
 
 use super::page_cache::{HandleMode, IoMode};
@@ -37,8 +33,6 @@ struct Node {
     /// The largest value of `size` so far.
     largest_size: u64,
     is_disk: bool,
-    /// It was found under a name that the files of VMs have.
-    is_of_vm: bool,
     /// Its attributes must not be cached. The kernel may still have an ACL of it, or it has had
     /// several links, which the kernel counts down by itself and possibly after a newer reply.
     is_uncacheable: bool,
@@ -54,7 +48,6 @@ impl Node {
             size: 0,
             largest_size: 0,
             is_disk: false,
-            is_of_vm: false,
             is_uncacheable: false,
             damaged_kind: None,
         }
@@ -81,7 +74,6 @@ impl Nodes {
     pub fn remember(&mut self, file: FileId) -> u64 {
         let number = self.number(file);
         let node = self.known.entry(number).or_insert_with(|| Node::new(file));
-        node.is_of_vm &= node.file == file;
         node.file = file;
         node.damaged_kind = None;
         node.lookups += 1;
@@ -137,19 +129,6 @@ impl Nodes {
         }
     }
 
-    /// Tracks a name under which the kernel has got the node.
-    pub fn note_name(&mut self, number: u64, name: &[u8]) {
-        if let Some(node) = self.known.get_mut(&number) {
-            node.is_of_vm |= vm_files::is_of_vm(Path::new(OsStr::from_bytes(name)));
-        }
-    }
-
-    /// Whether a file may be the image of a VM, by its kind, its name or its size.
-    pub fn may_be_image(&self, file: FileId) -> bool {
-        let node = self.known.get(&self.number(file));
-        node.is_none_or(|node| node.is_disk || node.is_of_vm || node.size >= IMAGE_BYTES_MIN)
-    }
-
     /// Handles FORGET.
     pub fn forget(&mut self, number: u64, lookups: u64) {
         let Some(node) = self.known.get_mut(&number) else { return };
@@ -175,6 +154,8 @@ pub struct Handles {
     open: HashMap<u64, OpenHandle>,
     /// Those through which their file was changed.
     writing: HashSet<u64>,
+    /// Those that have created their files, until their first `close`.
+    creating: HashMap<FileId, u64>,
     last: u64,
 }
 
@@ -208,7 +189,27 @@ impl Handles {
         self.writing.contains(&handle)
     }
 
+    /// Notes that a handle has created its file.
+    pub fn begin_creation(&mut self, handle: u64) {
+        self.creating.extend(self.file(handle).map(|file| (file, handle)));
+    }
+
+    /// Counts a change as one through the handle that is creating the file, if there is one.
+    pub fn leave_to_creator(&mut self, file: FileId) -> bool {
+        let creator = self.creating.get(&file).copied();
+        self.writing.extend(creator);
+        creator.is_some()
+    }
+
+    /// Returns whether a handle was creating its file.
+    pub fn end_creation(&mut self, handle: u64) -> bool {
+        let created =
+            self.file(handle).ok().filter(|file| self.creating.get(file) == Some(&handle));
+        created.is_some_and(|file| self.creating.remove(&file).is_some())
+    }
+
     pub fn remove(&mut self, handle: u64) -> Option<OpenHandle> {
+        self.end_creation(handle);
         self.writing.remove(&handle);
         self.open.remove(&handle)
     }
@@ -248,22 +249,6 @@ mod tests {
         assert_eq!(nodes.file(7000), Ok(file(7000, 9)));
         nodes.forget(7000, 1);
         assert_eq!(nodes.file(7000), Ok(file(7000, 9)), "the old node's lookup was forgotten");
-    }
-
-    #[test]
-    fn only_a_small_plain_file_with_an_ordinary_name_is_no_image() {
-        let (mut nodes, id) = (Nodes::new(file(5000, 1)), file(7000, 2));
-        let number = nodes.remember(id);
-        nodes.note_name(number, b"main.c");
-        nodes.note_size(number, |_| IMAGE_BYTES_MIN - 1);
-        assert!(!nodes.may_be_image(id));
-        nodes.note_size(number, |_| IMAGE_BYTES_MIN);
-        assert!(nodes.may_be_image(id));
-        nodes.note_size(number, |_| 300);
-        nodes.note_name(number, b"web.VMDK");
-        assert!(nodes.may_be_image(id));
-        nodes.remember(file(7000, 9));
-        assert!(!nodes.may_be_image(file(7000, 9)), "another file has its address now");
     }
 
     #[test]

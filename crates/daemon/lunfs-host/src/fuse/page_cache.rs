@@ -66,6 +66,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lunfs_core::{Boxed, FileId, Kind, MapCache, PageCache, Result, Volume};
+use lunfs_rules::advice;
 use rustix::io::Errno;
 use tokio::task;
 use tokio::time::timeout;
@@ -463,8 +464,8 @@ impl OpenFiles {
                     at = part.start,
                     len = part.end - part.start,
                     "a process stored through a stale mapping, and another host or an export has \
-                     changed the file since: not written; `find DIR -inum {}` names the file",
-                    open.node
+                     changed the file since: not written; {find} names the file",
+                    find = advice!("find DIR -inum {}", open.node)
                 );
                 outcome = Err(Errno::IO);
             } else if let Err(error) = written.or_errno() {

@@ -14,7 +14,7 @@ use lunfs_core::{
 };
 use lunfs_format::BlockNo;
 use lunfs_sys::boottime;
-use lunfs_sys::process::{is_killed, process_of};
+use lunfs_sys::process::process_of;
 use rustix::io::Errno;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -30,6 +30,7 @@ use crate::fuse_wire::encode::Entry;
 use crate::fuse_wire::request::WriteKind;
 use crate::fuse_wire::translate::{MODE_BITS, OrErrno};
 use crate::lun::UringLun;
+use crate::privacy::OTHERS;
 use crate::sys::clock::HostClock;
 
 /// How long after a failed write the kernel's truncate is expected. The kernel sends it at once,
@@ -43,7 +44,7 @@ pub struct Server {
     pub(super) direct: Option<UringLun>,
     pub(super) nodes: RefCell<Nodes>,
     pub(super) mount_point: MountPoint,
-    handles: RefCell<Handles>,
+    pub(super) handles: RefCell<Handles>,
     pub(super) open_files: Rc<OpenFiles>,
     pub(super) cache: Rc<Cache>,
     /// When the last rename completed.
@@ -111,13 +112,6 @@ impl Server {
         self.handles.borrow_mut().file_to_change(handle)
     }
 
-    /// Like `entry`, for a file that was found by its name.
-    pub(super) fn named_entry(&self, attr: Attr, name: &[u8]) -> Entry {
-        let entry = self.entry(attr);
-        self.nodes.borrow_mut().note_name(entry.node, name);
-        entry
-    }
-
     /// Counts a lookup of the file.
     pub(super) fn entry(&self, attr: Attr) -> Entry {
         self.nodes.borrow_mut().remember(attr.id);
@@ -153,7 +147,7 @@ impl Server {
             name => self.volume.dirs.lookup(self.file(dir)?, name).await.or_errno()?,
         };
         self.open_files.prepare_size_report(attr.id, attr.size).await;
-        Ok(self.named_entry(attr, name))
+        Ok(self.entry(attr))
     }
 
     /// Finds a file by a node id that the kernel has forgotten, or that came from another mount.
@@ -186,10 +180,13 @@ impl Server {
                 .await
                 .or_errno()?;
         let creating = match is_disk {
-            true => self.volume.disks.create_as_file(dir, name, new),
+            true => {
+                let closed = NewFile { mode: new.mode & !OTHERS, ..new };
+                self.volume.disks.create_as_file(dir, name, closed)
+            }
             false => self.volume.dirs.create_buffered(dir, name, new),
         };
-        Ok(self.named_entry(creating.await.or_errno()?, name))
+        Ok(self.entry(creating.await.or_errno()?))
     }
 
     /// Creates and opens an `O_TMPFILE`.
@@ -237,19 +234,24 @@ impl Server {
             error => error,
         })?;
         let opened = self.open(entry.node, flags).await?;
+        self.handles.borrow_mut().begin_creation(opened.0);
         Ok((entry, opened))
     }
 
-    pub async fn link(&self, node: u64, dir: u64, name: &[u8]) -> FuseResult<Entry> {
+    pub async fn link(&self, node: u64, dir: u64, name: &[u8], thread: u32) -> FuseResult<Entry> {
         let (file, dir) = (self.file(node)?, self.file(dir)?);
         let attr = self.volume.dirs.link(file, dir, name).await.or_errno()?;
+        self.commit(file, thread).await?;
+        let attr = self.refreshed(attr).await;
         self.note_changed(file);
         self.open_files.prepare_size_report(attr.id, attr.size).await;
         Ok(self.entry(attr))
     }
 
     pub async fn unlink(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
-        self.volume.dirs.unlink(self.file(dir)?, &name).await.or_errno()
+        let dir = self.file(dir)?;
+        self.ensure_no_snapshots(dir, &name).await?;
+        self.volume.dirs.unlink(dir, &name).await.or_errno()
     }
 
     pub async fn rmdir(&self, dir: u64, name: Vec<u8>) -> FuseResult<()> {
@@ -264,8 +266,14 @@ impl Server {
         thread: u32,
     ) -> FuseResult<()> {
         let (dir, to_dir) = (self.file(from.0)?, self.file(to.0)?);
+        if mode.replaces() {
+            self.ensure_no_snapshots(to_dir, &to.1).await?;
+        }
         let renamed = self.volume.dirs.rename_files(dir, &from.1, to_dir, &to.1, mode).await;
         let (moved, other) = renamed.or_errno()?;
+        self.last_rename.set(boottime());
+        // One record has both directories. The grants must follow the wait.
+        self.commit(to_dir, thread).await?;
         self.note_rename(thread, [from, to], moved, other);
         self.note_changed(to_dir);
         Ok(())
@@ -297,6 +305,7 @@ impl Server {
         handle: Option<u64>,
         mut set: SetAttr,
         writer: Writer,
+        thread: u32,
     ) -> FuseResult<Entry> {
         let file = self.file_of(node, handle)?;
         let truncate = set.size.and_then(|_| self.truncates.borrow_mut().remove(&file));
@@ -318,11 +327,16 @@ impl Server {
             set.mode = set.mode.map(|mode| writer.mode_after_write(mode, gid));
         }
         let change = self.volume.files.setattr(file, set);
-        if has_size {
-            let attr = self.open_files.resize(file, change).await.or_errno()?;
+        let mut attr = match has_size {
+            true => self.open_files.resize(file, change).await.or_errno()?,
+            false => change.await.or_errno()?,
+        };
+        // The `close` of that handle commits its truncation.
+        if has_size && handle.is_some() {
             return Ok(self.attr(attr));
         }
-        let attr = change.await.or_errno()?;
+        self.commit_attributes(file, thread).await?;
+        attr = self.refreshed(attr).await;
         self.open_files.prepare_size_report(file, attr.size).await;
         Ok(self.attr(attr))
     }
@@ -415,19 +429,12 @@ impl Server {
         }
     }
 
-    /// Handles close(2) by a thread: makes a changed image durable, releases the locks of the
+    /// Handles close(2) by a thread: makes a changed file durable, releases the locks of the
     /// process, and fails if the host has self-fenced.
     pub async fn flush(&self, thread: u32, handle: u64, lock_owner: u64) -> FuseResult<()> {
         let mut synced = Ok(());
         if let Ok(file) = self.file_of(0, Some(handle)) {
-            // VM managers copy an image without a flush, and delete its source: a crash after that
-            // would lose both. A killed process reports no copy, and must not wait for the LUN.
-            if self.handles.borrow().has_changed_file(handle)
-                && self.nodes.borrow().may_be_image(file)
-                && !is_killed(thread.cast_signed())
-            {
-                synced = self.volume.data.sync_data(file).await.or_errno();
-            }
+            synced = self.commit_at_close(handle, thread).await;
             // This includes locks acquired through other handles.
             self.volume.file_locks.unlock_on_close(file, ClosedOwner::Process(lock_owner)).await;
         }

@@ -26,6 +26,7 @@ use std::time::Duration;
 use lunfs_core::Identity;
 use lunfs_core::env::{Fence, FenceError, IoFuture, ProcessState};
 use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_rules::advice;
 use lunfs_sys::{boottime, ofd, random_bytes};
 use rustix::io::Errno;
 use rustix::process::{Signal, pidfd_send_signal};
@@ -377,8 +378,9 @@ fn other_machine_message(victim: &Heartbeat, holder: Holder) -> String {
     };
     format!(
         "{found}; {advice}, or if that machine was switched off or rebooted, mount here with \
-         `--gone {holder}`. If this LUN is a copy, such as a snapshot made by the storage, add \
-         `--copy` to read it, or run `lunfs resignature --others-are-gone` on it to write to it"
+         {command}. If this LUN is a copy, such as a snapshot made by the storage, add `--copy` \
+         to read it, or run `lunfs resignature --others-are-gone` on it to write to it",
+        command = advice!("--gone {}", holder)
     )
 }
 

@@ -2,6 +2,7 @@
 
 use lunfs_api::record;
 use lunfs_check::{Loss, Plan};
+use lunfs_rules::advice;
 use lunfs_sys::text::printable;
 use lunfs_terminal::out::outln;
 use lunfs_terminal::size::Size;
@@ -128,7 +129,10 @@ impl Changes {
             );
         }
         outln!("the data was not read: after the next mount, `lunfs scrub` verifies snapshots");
-        outln!("until that mount, `--undo {}` reverts the repair", printable(file));
+        outln!(
+            "until that mount, {command} reverts the repair",
+            command = advice!("--undo {}", printable(file))
+        );
     }
 }
 

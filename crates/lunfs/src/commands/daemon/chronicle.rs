@@ -2,16 +2,20 @@
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lunfs_core::{StopReason, Volume};
+use lunfs_host::daemon::earlier_boot;
 use lunfs_host::daemon::history::History;
 use lunfs_host::daemon::rejoin::Predecessor;
 use lunfs_rules::rejoin::{End, Refusal};
 use lunfs_sys::boottime;
-use tokio::task::spawn_local;
+use tokio::task::{spawn_blocking, spawn_local};
+
+/// How often a heartbeat is noted for the next boot, and how old it is by then.
+const NOTE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the history current while a daemon has a slot, and notes its end when it is dropped.
 pub(super) struct Chronicle(Rc<Entries>);
@@ -29,7 +33,7 @@ impl Chronicle {
             history.counts.attempts += u32::from(history.end == End::Fence);
             history.end = End::Unjudged;
             history.alive_at = boottime().0;
-            history.predecessor = Some(daemon);
+            history.predecessor = Some(daemon.clone());
         })?;
         let interval = Duration::from_millis(volume.superblock().timing.heartbeat_ms.into());
         let volume = Rc::clone(volume);
@@ -40,6 +44,7 @@ impl Chronicle {
                 tokio::time::sleep(interval).await;
             }
         }));
+        drop(spawn_local(note_for_next_boot(Rc::downgrade(&entries), daemon)));
         Ok(Chronicle(entries))
     }
 
@@ -47,6 +52,23 @@ impl Chronicle {
     pub fn note_mounted(&self) {
         self.0.mounted_at.set(Some(Instant::now()));
         self.0.write();
+    }
+}
+
+/// Each heartbeat is noted late, since a loss of power may take the newest from a cache.
+async fn note_for_next_boot(entries: Weak<Entries>, mut daemon: Predecessor) {
+    let state = || entries.upgrade().map(|it| (it.point.clone(), it.volume.confirmed()));
+    while let Some((point, confirmed)) = state() {
+        tokio::time::sleep(NOTE_INTERVAL).await;
+        let Some(confirmed) = confirmed else { continue };
+        daemon.confirmed = confirmed;
+        let noted = daemon.clone();
+        // The disk of this machine may hang, which the heartbeats must not.
+        let write = spawn_blocking(move || earlier_boot::note_daemon(&point, &noted));
+        if let Ok(Err(error)) = write.await {
+            let what = "the next boot may not notice a LUN that has gone back";
+            return tracing::warn!(event = "rejoin", %error, "{what}");
+        }
     }
 }
 

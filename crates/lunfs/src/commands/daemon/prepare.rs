@@ -16,6 +16,7 @@ use lunfs_format::{Locking, Superblock};
 use lunfs_host::array::Array;
 use lunfs_host::lun::{Access, IoEngine, Source, UringLun};
 use lunfs_host::{CopiedHeartbeats, ImageFence, OpenCopy, open_copy};
+use lunfs_rules::advice;
 use lunfs_terminal::out::errln;
 
 use super::Options;
@@ -97,8 +98,8 @@ fn examine_array(array: &Array, superblock: &Superblock, is_log_hidden: bool) ->
     if least > superblock.timing.claim_ms.into() {
         let warning = format!(
             "one lost NVMe controller can get this machine fenced: unmount everywhere and run \
-             `lunfs tune --timing {}`",
-            least.div_ceil(1000)
+             {tune}",
+            tune = advice!("lunfs tune --timing {}", least.div_ceil(1000))
         );
         tracing::warn!(event = "short_timing", "{warning}");
         show(&warning);

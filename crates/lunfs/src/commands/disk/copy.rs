@@ -15,6 +15,7 @@ use lunfs_drain::manual;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::{copy, relocate};
 use lunfs_paths::resolve;
+use lunfs_rules::advice;
 use lunfs_terminal::time;
 
 use crate::commands::transfer::{self, report};
@@ -133,8 +134,8 @@ pub fn copy(Copy { source, to, snapshots, instant }: &Copy) -> Result<ExitCode> 
                 lunfs_mover::instant::copy(source, snapshot, to, options)?;
                 let (volume, shown) = (source.mount.point.display(), to.shown());
                 let warning = format!(
-                    "keep {volume} mounted until all data has arrived; \
-                     `lunfs disk fill {shown}` waits for that"
+                    "keep {volume} mounted until all data has arrived; {fill} waits for that",
+                    fill = advice!("lunfs disk fill {}", shown)
                 );
                 Ok(Summary { warning: Some(warning), ..Summary::default() })
             },

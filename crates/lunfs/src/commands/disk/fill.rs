@@ -16,6 +16,7 @@ use lunfs_import::instant;
 use lunfs_mover::lost;
 use lunfs_mover::supply::Daemon;
 use lunfs_paths::resolve;
+use lunfs_rules::advice;
 use lunfs_terminal::out::{self, outln};
 use lunfs_terminal::size::Size;
 
@@ -26,8 +27,8 @@ use crate::commands::backup;
 pub struct Fill {
     /// An instant, archived or mounted disk that no other host uses
     disk: PathBuf,
-    /// Take the rest from this image instead. It must have the same contents; only its size, a
-    /// sample and the content IDs of a VMDK are compared. After `lunfs import`, this can be a
+    /// Take the rest from this image instead. It must have the same contents; its size, all that
+    /// has arrived and the content IDs of a VMDK are compared. After `lunfs import`, this can be a
     /// SOURCE of that command; repeat it for each LUN
     #[arg(long, value_name = "FILE|URL")]
     from: Vec<PathBuf>,
@@ -45,7 +46,8 @@ pub struct Fill {
     /// Drop the --rate of the copy or restore that has made the disk
     #[arg(long, conflicts_with = "from")]
     full_speed: bool,
-    /// The source is lost for good: list all that has not arrived, and make it zeroes
+    /// The source is lost for good: list all that has not arrived, and make it zeroes. If the
+    /// source answers, the disk is filled from it instead, and the command fails
     #[arg(long, conflicts_with_all = ["from", "full_speed", "no_wait", "json"])]
     give_up: bool,
     #[command(flatten)]
@@ -69,7 +71,10 @@ pub struct Supply {
 
 /// What a new disk with a source means for its administrator.
 pub fn advice(disk: &str) -> String {
-    format!("keep its source until all data has arrived; `lunfs disk fill {disk}` waits for that")
+    format!(
+        "keep its source until all data has arrived; {fill} waits for that",
+        fill = advice!("lunfs disk fill {}", disk)
+    )
 }
 
 /// Has this host fetch the rest, and waits for that.

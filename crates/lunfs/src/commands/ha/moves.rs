@@ -8,6 +8,7 @@ use lunfs_api::record;
 use lunfs_ha::admin::moves::{self, Execution, Row};
 use lunfs_ha::mount_points;
 use lunfs_ha::site::Site;
+use lunfs_rules::advice;
 use lunfs_terminal::out::{self, outln};
 
 use crate::commands::guard::{self, Volume};
@@ -72,7 +73,10 @@ pub fn evacuate(sites: &[Site], options: &Evacuate) -> Result<ExitCode> {
         (false, true) => outln!("host {host} takes workloads again"),
         (false, false) => {
             let which = if others.is_empty() { "" } else { " of that volume" };
-            outln!("host {host} takes no workloads{which} until `lunfs ha evacuate --undo {host}`");
+            outln!(
+                "host {host} takes no workloads{which} until {evacuate}",
+                evacuate = advice!("lunfs ha evacuate --undo {}", host)
+            );
         }
     }
     Ok(code)

@@ -116,6 +116,10 @@ impl MountOptions {
         for option in lists.into_iter().flat_map(|list| split(list)) {
             options.add(option)?;
         }
+        if !options.is_remount {
+            // Root on any machine, or whoever has made a copy, may have put such files there.
+            options.flags |= (MountFlags::NOSUID | MountFlags::NODEV) - options.cleared;
+        }
         Ok(options)
     }
 
@@ -273,7 +277,8 @@ mod tests {
         let options = parsed("nosuid,nodev,ro,noexec,suid,rw,x-systemd.automount,_netdev").unwrap();
         assert_eq!(options.flags, MountFlags::NODEV | MountFlags::NOEXEC);
         assert_eq!(options.cleared, MountFlags::NOSUID | MountFlags::RDONLY);
-        assert_eq!(parsed("defaults").unwrap().flags, MountFlags::empty());
+        assert_eq!(parsed("defaults").unwrap().flags, MountFlags::NOSUID | MountFlags::NODEV);
+        assert_eq!(parsed("remount").unwrap().flags, MountFlags::empty());
     }
 
     #[test]

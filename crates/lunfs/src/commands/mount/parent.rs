@@ -16,11 +16,12 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_client::{control, location, runtime};
 use lunfs_format::Heartbeat;
 use lunfs_host::daemon::history::History;
-use lunfs_host::daemon::parent;
 use lunfs_host::daemon::rejoin::Predecessor;
+use lunfs_host::daemon::{earlier_boot, parent};
 use lunfs_host::lun::{Access, FileKey, Source};
 use lunfs_host::machine::preflight;
 use lunfs_host::{Duplicate, find_duplicate};
+use lunfs_rules::advice;
 use lunfs_rules::rejoin::Condition;
 use lunfs_sys::run::cause;
 use lunfs_sys::text::{encode, printable};
@@ -41,6 +42,9 @@ use crate::systemd::notify;
 
 /// `oom_score_adj` of the daemon, from -1000 (never killed) to 1000 (killed first).
 const OOM_SCORE: &str = "-900";
+
+/// How long a mount waits for the search of its pool.
+const DUPLICATES_MAX: Duration = Duration::from_secs(10);
 
 /// A signal has asked this parent to unmount.
 static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
@@ -112,6 +116,21 @@ fn listen_for_signals(supervised: Option<PathBuf>) -> Result<()> {
         }
     })?;
     runtime::on_reload(|| signal_daemon(Signal::HUP))
+}
+
+/// A member of a pool may have gone back to a time at which it had files that have moved since.
+/// Another member may hang, so the mount waits for the search only for a while.
+fn find_duplicates(point: &Path) {
+    let point = point.to_owned();
+    let (done, is_done) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        if let Err(error) = lunfs_pool::duplicates::examine_pool_of(&point) {
+            let why = format!("{error:#}");
+            tracing::warn!(event = "pool", why, "the pool was not searched for duplicates");
+        }
+        done.send(())
+    });
+    let _ = is_done.recv_timeout(DUPLICATES_MAX);
 }
 
 fn has_daemon() -> bool {
@@ -231,6 +250,12 @@ impl Parent {
                 tracing::warn!(event = "fuse", %error, "a dead daemon may leave processes blocked");
             }
             self.rejoining.note_mounted(mount.as_ref());
+            if !self.options.unattended
+                && mount.as_ref().is_some_and(|mount| !mount.is_read_only())
+                && let Err(error) = earlier_boot::forget(&self.point)
+            {
+                tracing::error!(event = "rejoin", %error, "the next boot may not mount the volume");
+            }
             let is_late = self.patience.take().is_some_and(|patience| patience.end(&self.point));
             self.report_mount(resolved, copied.first())?;
             if self.options.supervised {
@@ -284,6 +309,7 @@ impl Parent {
         let options = &self.options;
         utab::register(resolved.source, &self.point);
         if self.is_first {
+            find_duplicates(&self.point);
             export::configured::start_on(&self.point);
         }
         let status_line = status_line(options, resolved);
@@ -422,7 +448,10 @@ fn original_in_use(source: &Arc<Source>, copy: bool) -> Result<Vec<Heartbeat>> {
 
 fn warn_of_copy(source: &Path, host: Option<&Heartbeat>) {
     let source = source.display();
-    let resignature = format!("`lunfs resignature {source}`, which gives it a new identity");
+    let resignature = format!(
+        "{resignature}, which gives it a new identity",
+        resignature = advice!("lunfs resignature {}", source)
+    );
     match host {
         Some(Heartbeat { name, .. }) => errln!(
             "{source} is a copy of the volume that {name:?} has mounted here: it is mounted \
@@ -474,9 +503,7 @@ fn start_daemon(
     daemon.args(options.flag.allow_unsafe_locking.then_some("--allow-unsafe-locking"));
     daemon.args(options.resume.then_some("--resume"));
     daemon.args(options.supervised.then_some("--supervised"));
-    // The first daemon of a boot lifts an order of `lunfs fence`, as an administrator's does.
-    let follows = options.unattended && (options.resume || predecessor.is_some());
-    daemon.args(follows.then_some("--unattended"));
+    daemon.args(options.unattended.then_some("--unattended"));
     daemon.args(predecessor.map(|before| format!("--rejoin={}", before.announced.fingerprint)));
     if options.detached {
         daemon.arg("--detached");

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_client::failure::refuse;
 use lunfs_client::{control, force};
+use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::run::rejoin::Rejoin;
 
@@ -72,7 +73,8 @@ fn directory(dir: &Path) -> Result<PathBuf> {
             }
             refuse!(
                 Exists,
-                "a dead mount is at {shown}; run `lunfs unmount {shown}`, then mount again"
+                "a dead mount is at {shown}; run {unmount}, then mount again",
+                unmount = advice!("lunfs unmount {}", shown)
             );
         }
         refuse!(Exists, "{} is mounted at {shown} already", mount.source);

@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use lunfs_client::failure::refusal;
 use lunfs_client::{control, force};
+use lunfs_host::daemon::earlier_boot;
 use lunfs_host::daemon::history::History;
-use lunfs_host::daemon::rejoin::{Predecessor, Reading, examine};
+use lunfs_host::daemon::rejoin::{Predecessor, Reading, examine, has_gone_back};
 use lunfs_host::daemon::seal::Seal;
 use lunfs_rules::rejoin::{Condition, Decision, End, LunState, Refusal, Situation, decide};
 use lunfs_sys::run::cause;
@@ -88,7 +89,14 @@ impl Rejoining {
         if self.mount.is_none() && self.seal.is_none() && is_empty() {
             self.seal = Some(Seal::new(&self.point));
         }
-        let readings = keep_reading(history.predecessor.clone(), source.into());
+        let mut before_boot = None;
+        if self.mount.is_none() && history.predecessor.is_none() {
+            if let Some(refusal) = earlier_boot::refusal(&self.point)? {
+                return Err(self.stay_out(refusal));
+            }
+            before_boot = earlier_boot::daemon(&self.point);
+        }
+        let readings = keep_reading(history.predecessor.clone(), before_boot, source.into());
         let mut quiet_since = None;
         let lun = loop {
             let reading = readings.recv_timeout(READ_TIMEOUT).ok();
@@ -173,6 +181,11 @@ impl Rejoining {
             // A local fence kills the daemon, and the guard would keep its workloads frozen.
             cause::store_fence(dead, "it was killed");
         }
+        if refusal.outlasts_boot()
+            && let Err(error) = earlier_boot::store_refusal(&self.point, refusal)
+        {
+            tracing::error!(event = "stays_out", %error, "the next boot may mount the volume");
+        }
         let state = Rejoin::Refused(refusal);
         let data = synced_data(Some(&state));
         // For `status` after the unmount, which systemd makes by itself if the device is removed.
@@ -241,6 +254,7 @@ pub(super) fn note_reading(point: &Path, found: Option<Reading>) -> Result<Histo
 /// Reads the LUN on a thread until the receiver is dropped.
 fn keep_reading(
     daemon: Option<Predecessor>,
+    before_boot: Option<Predecessor>,
     source: PathBuf,
 ) -> Receiver<lunfs_sys::Result<Reading>> {
     let (sender, readings) = sync_channel(0);
@@ -250,7 +264,10 @@ fn keep_reading(
         let is_device = fs::metadata(&source).is_ok_and(|it| it.file_type().is_block_device());
         let _in_use = (is_device && daemon.is_some()).then(|| File::open(&source));
         loop {
-            let reading = examine(&source, daemon.as_ref());
+            let reading = examine(&source, daemon.as_ref()).and_then(|found| match &before_boot {
+                Some(old) if has_gone_back(&source, old)? => Ok(Err(Refusal::RolledBack)),
+                _ => Ok(found),
+            });
             let is_draining = matches!(reading, Ok(Ok(LunState { is_drained: false, .. })));
             if sender.send(reading).is_err() {
                 return;

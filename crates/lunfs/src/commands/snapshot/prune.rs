@@ -32,7 +32,7 @@ pub struct Options {
     /// Disks, or directories for all disks below them
     #[arg(value_name = "DISK|DIR", required = true)]
     paths: Vec<PathBuf>,
-    /// Keep the newest N snapshots of each disk
+    /// Keep the newest N snapshots of each disk [default with --keep-within: 1]
     #[arg(long, value_name = "N", group = "rule")]
     keep_last: Option<usize>,
     /// Keep the snapshots that are at most this old now, as in 30d

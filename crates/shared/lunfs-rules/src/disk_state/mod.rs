@@ -9,6 +9,7 @@ use lunfs_format::Holder;
 
 pub use self::condition::Condition;
 pub use self::operation::Operation;
+use crate::advice;
 use crate::loop_client;
 
 /// The host, and perhaps the process, that causes a condition.
@@ -65,11 +66,15 @@ impl Fact {
             // Its export may be gone, through which `lunfs detach` would find it.
             (Some(number), Condition::GuestWaits) => {
                 format!(
-                    "Unmount that device. If it stays, run `losetup -d /dev/loop{number}` there"
+                    "Unmount that device. If it stays, run {losetup} there",
+                    losetup = advice!("losetup -d /dev/loop{}", number)
                 )
             }
             (Some(_), _) => {
-                format!("Run `lunfs detach {path}` there, once that device is unmounted")
+                format!(
+                    "Run {detach} there, once that device is unmounted",
+                    detach = advice!("lunfs detach {}", path)
+                )
             }
             (None, condition) => condition.remedy(path),
         }

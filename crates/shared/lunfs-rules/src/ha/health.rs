@@ -6,7 +6,8 @@ use super::cause::{Cause, Kind};
 use super::placement::{self, Placement};
 use super::records::{KNOWS_ANY_NAME, KNOWS_CATALOG, Wanted, Workload};
 use super::view::{Availability, Member, View};
-use crate::{is_plain_name, quoted};
+use crate::advice;
+use crate::is_plain_name;
 
 /// The state of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,14 +189,14 @@ fn of_workload(Standing { name, state, host, cause }: &Standing) -> Option<Probl
 }
 
 fn advice(kind: Kind, name: &str) -> String {
-    let name = quoted(name);
     match kind {
         Kind::NoAgent => "bring a machine back, start lunfs-ha, or undo an evacuation".into(),
         Kind::NoMemory => "free memory, stop workloads, or bring a machine back".into(),
         Kind::NoLibvirt => "start libvirt there".into(),
         Kind::NoVolume => format!(
             "run `lunfs status` there, and mount the volume; if another one has replaced it on \
-             purpose, run `lunfs ha add {name}`"
+             purpose, run {add}",
+            add = advice!("lunfs ha add {}", name)
         ),
         Kind::NoFile => {
             "move the file to a volume, or give that machine the same file or pool".into()
@@ -203,9 +204,17 @@ fn advice(kind: Kind, name: &str) -> String {
         Kind::NoLock | Kind::Unrecorded => "free space on the volume; see `lunfs status`".into(),
         Kind::Namesake => "rename or undefine the other domain".into(),
         Kind::Rule => "bring a machine back, or change the rule: `lunfs ha rule list`".into(),
-        Kind::StartFailed => format!("remove the cause, then run `lunfs ha start {name}`"),
-        Kind::Paused => format!("run `virsh resume {name}` there, or `virsh dompmwakeup`"),
-        Kind::Busy => format!("see `virsh domjobinfo {name}` there"),
+        Kind::StartFailed => format!(
+            "remove the cause, then run {start}",
+            start = advice!("lunfs ha start {}", name)
+        ),
+        Kind::Paused => format!(
+            "run {resume} there, or `virsh dompmwakeup`",
+            resume = advice!("virsh resume {}", name)
+        ),
+        Kind::Busy => {
+            format!("see {domjobinfo} there", domjobinfo = advice!("virsh domjobinfo {}", name))
+        }
         Kind::IoError => "free space or mend the storage; the agent then resumes it".into(),
         Kind::Crashed | Kind::DeadDisk => {
             "an agent on its machine restarts it once a machine can start it".into()
@@ -237,8 +246,10 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
     }
     for (name, why) in &report.rejected {
         let what = format!("the stored definition of {name} may not work on host {host}: {why}");
-        let name = quoted(name);
-        let advice = format!("remove the cause, or run `lunfs ha add --redefine {name}` there");
+        let advice = format!(
+            "remove the cause, or run {add} there",
+            add = advice!("lunfs ha add --redefine {}", name)
+        );
         all.push(warning("ha_rejected", what, advice));
     }
     if report.version < KNOWS_CATALOG && !view.catalog.rules.is_empty() {
@@ -293,8 +304,8 @@ fn of_local_state(view: &View) -> impl Iterator<Item = Problem> {
         let state = view.catalog.needs.get(name)?.state_at_risk()?;
         let what = format!("{name} has a TPM or UEFI variables that no other machine has: {state}");
         let advice = format!(
-            "move that to a volume as docs/ha.md says, or run `lunfs ha add {} --local-state`",
-            quoted(name)
+            "move that to a volume as docs/ha.md says, or run {add}",
+            add = advice!("lunfs ha add {} --local-state", name)
         );
         Some(warning("ha_local_state", what, advice))
     })
@@ -305,8 +316,10 @@ fn of_devices(view: &View) -> impl Iterator<Item = Problem> {
         view.catalog.needs.iter().filter(|(name, _)| view.table.workloads.contains_key(*name));
     known.filter(|(_, needs)| needs.allows_unfenced != Some(true)).filter_map(|(name, needs)| {
         let what = format!("{name} has a device that nothing fences: {}", needs.unfenced.first()?);
-        let name = quoted(name);
-        let advice = format!("remove it, or run `lunfs ha add {name} --unfenced-devices`");
+        let advice = format!(
+            "remove it, or run {add}",
+            add = advice!("lunfs ha add {} --unfenced-devices", name)
+        );
         Some(warning("ha_unfenced", what, advice))
     })
 }

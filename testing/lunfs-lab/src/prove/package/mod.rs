@@ -11,6 +11,7 @@
 //! Further systems of each release are upgraded from the released versions of lunfs, and under the
 //! workloads of HA.
 
+pub mod apparmor;
 mod container;
 pub mod first_cluster;
 mod guest;

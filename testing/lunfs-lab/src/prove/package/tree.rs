@@ -37,6 +37,20 @@ apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe
 apt-get clean
 ";
 
+const FETCH_APPARMOR: &str = r"
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq
+apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-unsafe-io \
+    libvirt-daemon-system libvirt-clients qemu-system-x86 qemu-utils apparmor swtpm swtpm-tools \
+    ovmf linux-image-cloud-amd64
+apt-get clean
+";
+
+/// The root directory of Debian 13 with libvirt, AppArmor, UEFI, swtpm and a kernel.
+pub fn with_apparmor() -> Result<PathBuf> {
+    install(packages::dir("debian-trixie-apparmor"), "trixie", FETCH_APPARMOR)
+}
+
 /// The root directory of Debian 13 with libvirt.
 pub fn with_libvirt() -> Result<PathBuf> {
     install(packages::dir("debian-trixie-libvirt"), "trixie", FETCH_LIBVIRT)

@@ -109,7 +109,7 @@ has() {
         [ "$(od -An -tu1 -N 65536 $file | xargs -n 1 | sort -u | xargs)" = "* $1" ]
     done
 }"#;
-const IMPORT: &str = "lunfs import old --all --to /run/ds1 --new-tpm";
+const IMPORT: &str = "lunfs import old --all --to /run/ds1 --new-tpm=uefi";
 /// The copy gets another name and no network, and shares no disk with its original.
 const RESTORE: &str = r#"to=/run/ds3/restored-$dir; lunfs backup restore "$n" --to $to/
 sed "/<uuid>/d; /<title>/d; s/<name>.*</<name>copy</" $to/*.xml | virsh define /dev/stdin

@@ -283,8 +283,8 @@ impl Disks {
         }))
     }
 
-    /// Has this host store all data of a disk. With a description, that replaces its source, if a
-    /// sample agrees with what has arrived. Returns `false` if the disk is complete.
+    /// Has this host store all data of a disk. With a description, that replaces its source, if it
+    /// agrees with all that has arrived. Returns `false` if the disk is complete.
     pub fn start_fill<'a>(
         &'a self,
         disk: FileId,
@@ -296,7 +296,7 @@ impl Disks {
             let mut record = None;
             if let Some((base, (description, sources))) = base.zip(other) {
                 let probed = Probed::of(self, sources, description, SourceMode::Filling).await?;
-                self.compare_sample(base, &probed).await?;
+                self.compare_stored(base, &probed).await?;
                 record = Some(probed.record);
             }
             if let Some(base) = base {
@@ -342,23 +342,26 @@ impl Disks {
         }
     }
 
-    async fn compare_sample(&self, base: Base, probed: &Probed<'_>) -> Result<()> {
+    async fn compare_stored(&self, base: Base, probed: &Probed<'_>) -> Result<()> {
         if probed.size != base.size {
             return Err(Error::new(Kind::Invalid, "it has another size than the old source"));
         }
-        let read = async || {
-            let _guards = self.chains.lock_disk_and(base.disk, Some(base.layer)).await?;
-            let chain =
-                self.chains.chain_from(base.disk, Some(base.layer.into()), base.size).await?;
-            let mut sample = Vec::new();
-            for piece in self.stored_pieces(base).await?.sample() {
+        let lock = async || self.chains.lock_disk_and(base.disk, Some(base.layer)).await;
+        let list = async || {
+            let _guards = lock().await?;
+            self.stored_pieces(base).await
+        };
+        // One piece at a time, so that a guest waits for no source.
+        for piece in self.store.with_space(list).await?.iter() {
+            let read = async || {
+                let _guards = lock().await?;
+                let layer = Some(base.layer.into());
+                let chain = self.chains.chain_from(base.disk, layer, base.size).await?;
                 let mut own = vec![0; PIECE.min(base.size - piece * PIECE) as usize];
                 self.data.read_chain(&chain, piece * PIECE, &mut own).await?;
-                sample.push((piece, own));
-            }
-            Ok(sample)
-        };
-        for (piece, own) in self.store.with_space(read).await? {
+                Ok(own)
+            };
+            let own = self.store.with_space(read).await?;
             ensure_equal(&probed.piece(piece).await?.1, &own)?;
         }
         Ok(())

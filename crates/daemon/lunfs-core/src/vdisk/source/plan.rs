@@ -43,13 +43,8 @@ impl Pieces {
         self.0.range(..=piece).next_back().map_or(piece, |(_, end)| piece.max(*end))
     }
 
-    /// The ends and the middle of the first ranges.
-    pub fn sample(&self) -> BTreeSet<u64> {
-        self.0
-            .iter()
-            .take(8)
-            .flat_map(|(start, end)| [*start, start.midpoint(end - 1), end - 1])
-            .collect()
+    pub fn iter(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().flat_map(|(start, end)| *start..*end)
     }
 
     pub fn count(&self) -> u64 {

@@ -15,6 +15,7 @@ use lunfs_core::env::Offload;
 use lunfs_core::range_lock::ImagePart;
 use lunfs_core::{Access, Error, Fallocate, FileId, Kind, Progress, Result};
 use lunfs_format::xattr::THICK_XATTR;
+use lunfs_rules::advice;
 use lunfs_rules::limits::OFFLOAD_MAX;
 use tokio::task::yield_now;
 
@@ -64,8 +65,9 @@ impl Server {
             path: Some(order.path.clone()),
             keeps_mount_busy: true,
             if_lost: format!(
-                "if {shown} exists, it is complete. Otherwise create it again, after `lunfs disk \
-                 delete {shown}{PARTIAL_SUFFIX}` if that exists. No other file is affected"
+                "if {shown} exists, it is complete. Otherwise create it again, after {delete} if \
+                 that exists. No other file is affected",
+                delete = advice!("lunfs disk delete {}{}", shown, PARTIAL_SUFFIX)
             ),
         };
         let server = self.shared();

@@ -130,7 +130,7 @@ impl Server {
                 SourceState::MountedReadOnly => SourceMode::ReadOnlyView,
                 _ => SourceMode::Filling,
             },
-            file: NewFile { uid, gid, mode: mode & 0o777, ..own },
+            file: NewFile { uid, gid, mode: mode & 0o770, ..own },
             is_raw,
             attributes,
         };

@@ -33,6 +33,7 @@ use lunfs_api::request::PARTIAL_SUFFIX;
 use lunfs_api::transfer::MAKING_WAY;
 use lunfs_api::watch::JobCount;
 use lunfs_core::Progress;
+use lunfs_rules::advice;
 use lunfs_sys::run::jobs::{Lock, Saved, SavedJobs, log};
 use lunfs_sys::text::hex;
 use lunfs_sys::{now_ms, random_bytes};
@@ -309,7 +310,9 @@ impl Jobs {
     fn describe(&self, is_wanted: fn(&Running) -> bool) -> Vec<String> {
         let entries = self.entries.borrow();
         let busy = entries.iter().filter(|it| it.running.as_ref().is_some_and(is_wanted));
-        let describe = |job: Job| format!("{job}, which `lunfs job cancel {}` ends", job.id);
+        let describe = |job: Job| {
+            format!("{job}, which {cancel} ends", cancel = advice!("lunfs job cancel {}", job.id))
+        };
         busy.map(Entry::job).map(describe).collect()
     }
 

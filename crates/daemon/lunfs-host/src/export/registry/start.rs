@@ -281,6 +281,10 @@ impl Exports {
             // The clients' credentials are unknown, so assume no privileges.
             let client = Writer { keeps_set_ids: false, gid: u32::MAX };
             self.volume.files.clear_privileges(id, client).await?;
+            // Also one that an older version has made. A plain file may be a medium for all users.
+            if options.managed && self.volume.files.getattr(id).await?.is_disk {
+                crate::privacy::close_to_others(&self.volume, id).await?;
+            }
         }
         // The guest of a parked export may have made the old disk resemble an image just before
         // the commit.
