@@ -228,8 +228,8 @@ fn each_protocol_announces_the_least_write() {
             lunfs libvirt-xml | tee domain.xml";
         assert_eq!(ok(&fixture, switch).contains("logical_block_size='4096'"), sector == 4096);
         if sector == 4096 {
-            let smaller = format!("sed -i s/4096/512/ domain.xml; {}", hook("prepare"));
-            refused(&fixture, &smaller, "would undo the writes");
+            ok(&fixture, "sed -i \"s/size='4096'/size='512'/g\" domain.xml");
+            refused(&fixture, &hook("prepare"), "would undo the writes");
         }
     }
 }

@@ -189,7 +189,9 @@ fn check_exits_with_1_if_it_finds_errors() {
     assert!(message.contains("error: block"), "{message}");
     assert!(message.contains("nothing was changed"), "{message}");
 
-    let message = run_ok(&fixture, &["check", "--repair", "--undo-file=undo", "volume.img"]);
+    let output = fixture.lunfs(&["check", "--repair", "--undo-file=undo", "volume.img"]);
+    let message = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{message}");
     assert!(message.contains("lost: /: names may be missing"), "{message}");
 }
 

@@ -102,7 +102,7 @@ fn deleted_snapshots_are_named_and_can_be_kept() {
     for disk in ["a/vm", "a/db", "a/bare"] {
         run_ok(&fixture, &["disk", "create", disk, "--size", "1M"]);
     }
-    for snapshot in ["a/vm@monday", "a/vm@tuesday", "a/db@before upgrade"] {
+    for snapshot in ["a/vm@monday", "a/vm@tuesday", "a/db@lunfs-before upgrade"] {
         run_ok(&fixture, &["snapshot", "create", snapshot]);
     }
     let message = fixture.refused(&["disk", "delete", "--if-no-snapshots", "b/vm"]);
@@ -133,9 +133,8 @@ fn deleted_snapshots_are_named_and_can_be_kept() {
     });
 }
 
-/// Only a plain rename logged them.
 #[test_needs(fuse)]
-fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
+fn a_whiteout_rename_deletes_no_snapshots() {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
     let fixture = Fixture::new("disk-whiteout");
     let a = fixture.mount("a");
@@ -143,8 +142,8 @@ fn a_whiteout_rename_over_a_disk_logs_the_deleted_snapshots() {
     run_ok(&fixture, &["snapshot", "create", "a/vm@monday"]);
     let (new, disk) = (a.point.join("new"), a.point.join("vm"));
     fs::write(&new, "a file").expect("a file");
-    renameat_with(CWD, &new, CWD, &disk, RenameFlags::WHITEOUT).expect("it replaces the disk");
-    fixture.wait_for_log("a", |line| line.contains("was deleted") && line.contains("monday"));
+    let renamed = renameat_with(CWD, &new, CWD, &disk, RenameFlags::WHITEOUT);
+    assert_eq!(renamed, Err(rustix::io::Errno::PERM));
 }
 
 #[test_needs(fuse)]
@@ -182,6 +181,7 @@ fn a_disk_is_a_file_on_the_mount() {
     fs::hard_link(fixture.0.join("a/e"), fixture.0.join("a/f")).expect("one more");
     let message = run_ok(&fixture, &["disk", "delete", "a/e"]);
     assert_eq!(message, "a/e is deleted; the disk has another name and stays\n");
+    run_ok(&fixture, &["snapshot", "delete", "a/f@s"]);
     fs::remove_file(fixture.0.join("a/f")).expect("the last name");
     disk.write_all_at(b"open", 0).expect("an open file stays usable");
     let mut seen = [0; 4];

@@ -53,7 +53,12 @@ fn unusual_valid_images_are_imported() {
         ("vhd by its usual name", "qemu-img convert -O vpc -o force_size=on image.raw i"),
     ] {
         shell(&fixture, &format!("rm -f i; {script}"));
-        let more: &[&str] = if what.starts_with("vhd") { &["--from-format", "vhd"] } else { &[] };
+        let more: &[&str] = match what {
+            _ if what.starts_with("vhd") => &["--from-format", "vhd"],
+            _ if what.contains("backing file") => &["--from-format", "qcow2"],
+            _ if script.contains("-flat.vmdk") => &["--from-format", "vmdk"],
+            _ => &[],
+        };
         assert!(import(&fixture, "i", more).expect(what) == raw, "{what}");
     }
     assert!(
@@ -71,8 +76,8 @@ fn parts_and_damaged_images_are_refused() {
                        open('whole', 'wb').write(b)\nEND\n";
     for (image, script, cause) in [
         (
-            "i",
-            "head -c 5M whole > base; qemu-img create -q -f qcow2 -b base -F raw i 8M",
+            "i.qcow2",
+            "head -c 5M whole > base; qemu-img create -q -f qcow2 -b base -F raw i.qcow2 8M",
             "its last partition ends",
         ),
         ("xaa", "split -b 3M image.raw", "one part of a split image"),
@@ -130,9 +135,9 @@ fn parts_and_damaged_images_are_refused() {
             "other data after its end",
         ),
         (
-            "i",
+            "i.vmdk",
             "qemu-img convert -O vmdk -o subformat=monolithicFlat image.raw c.vmdk
-             LC_ALL=C sed 's/c-flat/\\x83\\x65/; 1a encoding=\"Shift_JIS\"' c.vmdk > i",
+             LC_ALL=C sed 's/c-flat/\\x83\\x65/; 1a encoding=\"Shift_JIS\"' c.vmdk > i.vmdk",
             "in the encoding Shift_JIS",
         ),
         ("d.img.0", "split -d -a 1 -b 3M image.raw d.img.", "one part of a split image"),

@@ -223,6 +223,12 @@ const REFERENCES: &[(&str, &str)] = &[
     ),
 ];
 
+/// The option that names the format of the image that `script` makes.
+fn format_in(script: &str) -> [&str; 2] {
+    let named = ["qcow2", "qcow", "qed"].into_iter().find(|format| script.contains(format));
+    ["--from-format", named.unwrap_or("vmdk")]
+}
+
 /// The image's author could name any file on this server, which a guest would then read.
 #[test_needs(fuse, qemu)]
 fn references_outside_the_image_directory_are_refused() {
@@ -232,7 +238,7 @@ fn references_outside_the_image_directory_are_refused() {
         fs::copy(fixture.0.join("image.raw"), &secret).expect("a file");
         let secret = secret.display();
         shell(&fixture, &format!("rm -rf in; mkdir in; cd in; s={secret}; {script}"));
-        let message = refused(&fixture, "in/evil", &[]);
+        let message = refused(&fixture, "in/evil", &format_in(script));
         assert!(message.contains("--from-trusted"), "{way}: {message}");
         shell(&fixture, "tar cf evil.tar -C in evil");
         let message = refused(&fixture, "evil.tar", &[]);
@@ -302,7 +308,8 @@ fn references_within_the_image_directory_are_followed() {
                  createType=\"monolithicFlat\"\\n' > zero.txt; rm -rf in; mkdir in; cd in; {script}"
             ),
         );
-        assert!(import(&fixture, "in/i", &[]).expect(way) == raw, "{way}");
+        assert!(refused(&fixture, "in/i", &[]).contains("a guest can write such a header"));
+        assert!(import(&fixture, "in/i", &format_in(script)).expect(way) == raw, "{way}");
     }
 }
 
@@ -351,14 +358,15 @@ fn unusable_image_is_refused_with_the_cause() {
              open('i', 'wb').write(b)\nEND",
             "a differencing disk",
         ),
-        ("qemu-img create -u -f qcow2 -b gone.raw -F raw i 8M", "lacks its backing file"),
+        ("qemu-img create -u -f qcow2 -b gone.raw -F raw i.qcow2 8M", "lacks its backing file"),
         (
             "qemu-img convert -O vpc -o subformat=fixed image.raw v; head -c 5M v > i.vhd",
             "truncated",
         ),
     ] {
         shell(&fixture, &format!("rm -f i i.*; {script}"));
-        let image = ["i", "i.xz", "i.vhd"].into_iter().find(|name| fixture.0.join(name).exists());
+        let names = ["i", "i.xz", "i.vhd", "i.qcow2"];
+        let image = names.into_iter().find(|name| fixture.0.join(name).exists());
         let message = refused(&fixture, image.expect("an image"), &[]);
         assert!(message.contains(cause), "{cause}: {message}");
     }

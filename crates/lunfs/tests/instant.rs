@@ -16,7 +16,7 @@ const IMAGE: &str =
 fn an_instant_copy_is_the_state_at_its_start_whatever_becomes_of_the_original() {
     let fixture = Fixture::new("copy");
     let _mounts = two_volumes(&fixture);
-    ok(&fixture, "cp a/d expected; lunfs disk copy a/d b/d --instant --rate 1K; rm a/d");
+    ok(&fixture, "cp a/d expected; lunfs disk copy a/d b/d --instant --rate 1K; lunfs rm a/d");
     assert_eq!(json(&fixture, &["disk", "info", "b/d"])["source_state"], "filling");
     for line in ["clone b/d b/c", "disk copy --instant b/d a/e"] {
         refused(&fixture, &format!("lunfs {line}"), "lunfs disk fill");
@@ -37,10 +37,10 @@ fn a_raw_image_and_a_chain_of_qcow2_are_usable_at_once() {
     ok(&fixture, IMAGE);
     ok(
         &fixture,
-        "qemu-img convert -O qcow2 raw base; qemu-img create -f qcow2 -b base -F qcow2 top",
+        "qemu-img convert -O qcow2 raw base; qemu-img create -f qcow2 -b base -F qcow2 top.qcow2
+        lunfs disk create a/d --from top.qcow2 --instant --size 41M; cmp -n 41943552 raw a/d",
     );
-    ok(&fixture, "lunfs disk create a/d --from top --instant --size 41M; cmp -n 41943552 raw a/d");
-    ok(&fixture, "lunfs disk fill a/d; rm top base; cmp -n 41943552 raw a/d; gzip <raw >packed");
+    ok(&fixture, "lunfs disk fill a/d; rm top.* base; cmp -n 41943552 raw a/d; gzip <raw >packed");
     assert_eq!(json(&fixture, &["disk", "info", "a/d"])["size"], 41 << 20);
     refused(&fixture, "lunfs disk create a/e --from packed --instant", "fetched first");
     ok(&fixture, "lunfs disk create a/e --from raw --instant; cmp raw a/e");

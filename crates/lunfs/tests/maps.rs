@@ -114,7 +114,7 @@ fn nbd_dirty_bitmap_lists_changed_ranges() {
     assert!(message.contains("a client reads"), "{message}");
     assert!(client.status(0, 1 << 20).is_ok());
     run_ok(&fixture, &["unexport", "--force", "a/d"]);
-    fs::remove_file(fixture.0.join("a/d")).expect("it is removed");
+    run_ok(&fixture, &["snapshot", "delete", "a/d@monday"]);
 }
 
 #[test_needs(fuse)]

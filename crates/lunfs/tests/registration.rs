@@ -69,11 +69,14 @@ fn an_id_is_reserved_before_the_first_disk_and_the_vm_is_locked_until_it_is_whol
 fn imports_to_two_storages_get_two_ids_and_a_taken_id_fails_the_printed_command() {
     let fixture = Fixture::new("registration-storages");
     let _mounts = site(&fixture);
+    // On a node, an import registers the VM itself.
+    ok(&fixture, "rmdir /etc/pve/qemu-server");
     let next = import(&fixture, "--vm db --to a --vmid 100 --storage ds1", 0)["next"][0].clone();
     refused(&fixture, "lunfs import old --vm web --to b --vmid 100 --storage ds2", "another VM");
     let second = import(&fixture, "--all --except db --to b --vmid 100 --storage ds2", 0);
     assert_eq!(summary(&second), "web:imported:101");
     let next = next.as_str().expect("it is a command");
+    ok(&fixture, "mkdir /etc/pve/qemu-server");
     ok(&fixture, &format!("echo other >/etc/pve/qemu-server/100.conf; ! {next}"));
     ok(&fixture, &format!("rm /etc/pve/qemu-server/100.conf; {next}; [ ! -e a/images/*/*.conf ]"));
 }
@@ -154,6 +157,7 @@ fn a_later_import_leaves_a_domain_alone_on_its_machine_and_on_any_other() {
     assert_eq!(steps(""), 0);
 
     ok(&fixture, "echo written 1<>a/db/db-0.raw; lunfs disk move a/web/web-0.raw b");
+    ok(&fixture, "lunfs import old --all --to a; rm a/web/web-0.raw");
     refused(&fixture, "lunfs import old --all --to a", "correct the definition");
     ok(&fixture, "sed -i s,/a/web/web-0,/b/web-0, /etc/libvirt/qemu/web.xml");
     assert_eq!(steps("--register"), 0);

@@ -217,7 +217,8 @@ fn a_replica_is_moved_and_backed_up_and_follows_a_disk_that_replaces_its_origina
         );
         site.ok("lunfs backup restore $PWD/b/r --to a/trial; cmp first a/trial");
         site.refused("replicate a/trial b/r", "--new-source");
-        site.ok("lunfs backup create a/d; rm a/d; lunfs backup restore $PWD/a/d; put a/d 1");
+        site.ok("lunfs backup create a/d; lunfs rm a/d; lunfs backup restore $PWD/a/d");
+        site.ok("put a/d 1");
         site.ok("lunfs snapshot create a/d@2; replicate a/d@2 b/r; disk a/e 3");
         site.refused("lunfs send a/e | head -c 2M | lunfs receive --new-source b/r", "truncated");
         assert_eq!(site.info("b/r")["serial"], site.info("a/d")["serial"]);
@@ -281,8 +282,8 @@ fn a_replica_with_a_new_source_builds_on_none_of_its_old_snapshots() {
     on_site("inherited", |site| {
         site.ok("repository; disk a/o 2; lunfs backup create a/o");
         site.ok("lunfs backup mount --writable $PWD/a/o a/d; lunfs snapshot create a/d@1");
-        site.ok("replicate a/d@1 b/d; mv repo/data lost; lunfs disk fill --give-up a/d");
-        site.ok("lunfs snapshot create a/d@2");
+        site.ok("replicate a/d@1 b/d; mv repo/data lost; lunfs restart a");
+        site.ok("lunfs disk fill --give-up a/d; lunfs snapshot create a/d@2");
         site.refused(
             "lunfs send --snapshots a/d@2 | lunfs receive --new-source b/d",
             "another snapshot",

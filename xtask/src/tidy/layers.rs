@@ -51,7 +51,7 @@ const CORE: Layers = &[
 ];
 
 const HOST: Layers = &[
-    &["sys", "scratch"],
+    &["sys", "scratch", "privacy"],
     &["lun"],
     &["machine"],
     &["array"],
@@ -140,7 +140,7 @@ const VM: Layers = &[
     &["command"],
     &["vm", "translate"],
     &["attach", "autostart"],
-    &["manager", "setup"],
+    &["manager", "setup", "qemu_conf"],
     &["libvirt", "proxmox"],
     &["managers"],
     &["still", "census"],
@@ -185,6 +185,7 @@ const CHECKER_MAY_USE: &[&str] = &[
     "claim",
     "offline",
     "ensure_may_write",
+    "first_identity",
     "Boxed",
     "Error",
     "FormatOptions",

@@ -42,7 +42,7 @@ fn pass_and_plan(pool: &Pool, worker: &Worker<'_>, report: &mut Report) -> Resul
     let mut pass = worker.pass(pool)?;
     let pool = &pool.reload()?;
     for name in lunfs_pool::duplicates::examine_again(pool)? {
-        errln!("several members have {}", shown(&pool.path(&name)));
+        errln!("several members have {}", shown(pool.path(&name)));
     }
     let has_emptied_queues = !pass.done.is_empty() && pass.pending.is_empty();
     report.moved.append(&mut pass.done);

@@ -18,6 +18,8 @@ pub const TEMPORARY: &str = "lunfs-transfer-";
 pub const BACKED_UP: &str = "lunfs-backup-";
 /// Begins the names of the snapshots of `lunfs replicate`.
 pub const REPLICATED: &str = "lunfs-replica-";
+/// Begins the name of the snapshot that keeps a demoted disk's last state.
+pub const DEMOTED: &str = "demoted-";
 /// Begins the names of the snapshots of `lunfs vm snapshot`.
 pub const OF_VM: &str = "lunfs-vm-";
 /// The newest versions that a state names.

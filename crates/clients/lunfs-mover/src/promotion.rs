@@ -12,13 +12,10 @@ use lunfs_rules::disk_state::{Condition, Operation};
 
 use crate::eviction::Contender;
 use crate::job::{Disks, Job, Options};
-use crate::plan::{REPLICATED, TEMPORARY, id_of};
+use crate::plan::{DEMOTED, REPLICATED, TEMPORARY, id_of};
 use crate::target::{Target, current_of};
 use crate::traits::{self, Scope};
 use crate::{pairs, points, scrub, snapshots};
-
-/// Begins the name of the snapshot that keeps a demoted disk's last state.
-const DEMOTED: &str = "demoted-";
 
 /// Fails unless a disk takes streams. After a failover, the schedule of the first site sends to the
 /// disk that is in production now.
@@ -42,7 +39,7 @@ pub fn standing(disk: &Disk) -> Result<Option<Version>> {
     match points::head(disk)?.filter(|_| last.name.starts_with(REPLICATED)) {
         Some(head) if head.is_empty() => Ok(None),
         Some(head) => disk.version(&head).map(Some).context("its recovery point is gone"),
-        None if is_of_demotion(&last.name) => Ok(Some(last)),
+        None if last.name.starts_with(DEMOTED) => Ok(Some(last)),
         None => ensure_newest(disk, &last.name).map(|()| Some(last)),
     }
 }
@@ -123,11 +120,6 @@ fn latest_alone(disk: &Disk) -> Result<Version> {
         latest.name
     );
     Ok(latest)
-}
-
-/// Whether a snapshot is that of a demotion.
-pub fn is_of_demotion(name: &str) -> bool {
-    name.starts_with(DEMOTED)
 }
 
 /// The snapshot that has arrived last, whether or not it is part of a recovery point.

@@ -4,8 +4,7 @@ use std::cmp::Ordering;
 
 use lunfs_api::reply::Snapshot;
 
-use crate::plan::{OF_VM, TEMPORARY, is_of_routine};
-use crate::promotion::is_of_demotion;
+use crate::plan::{DEMOTED, OF_VM, TEMPORARY, is_of_routine};
 
 /// The rules of a prune. A snapshot stays if either keeps it.
 pub struct Retention {
@@ -35,7 +34,7 @@ fn is_internal(name: &str) -> bool {
     name.starts_with(TEMPORARY)
         || name.starts_with(OF_VM)
         || is_of_routine(name)
-        || is_of_demotion(name)
+        || name.starts_with(DEMOTED)
 }
 
 impl Retention {

@@ -29,7 +29,7 @@ const JOB_POLL: Duration = Duration::from_millis(20);
 pub enum Scope {
     /// All: the disk only changes its place.
     Same,
-    /// None that give privileges or admit all users, or with which libvirt and SELinux track one file.
+    /// None that give privileges or admit all users, or by which libvirt and SELinux track a file.
     Other,
 }
 

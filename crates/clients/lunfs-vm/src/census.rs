@@ -10,20 +10,19 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use lunfs_api::{ErrorKind, request};
+use lunfs_api::request;
 use lunfs_client::accounts::Account;
 use lunfs_client::control;
 use lunfs_client::disk::call;
-use lunfs_client::failure::{failure_of, io_kind_of, require};
+use lunfs_client::failure::{io_kind_of, require};
 use lunfs_client::local_files::read_note;
 use lunfs_client::records::{self, Records};
-use lunfs_paths::resolve;
 use lunfs_rules::census::{Census, KnownVm, Survey};
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::text::{encode, hex};
 use lunfs_sys::{Mount, now_ms};
 
-use crate::attach::backing::chain_of;
+use crate::attach::backing::{backing_files, is_on_volume};
 use crate::libvirt::{self, Domain, Xml};
 use crate::proxmox::config::Config;
 use crate::proxmox::{self, cluster, name_of};
@@ -32,11 +31,6 @@ use crate::vm::{Attachment, File, Role, existing};
 /// Root and the group `lunfs` can read it.
 const DIRECTORY: &str = "/run/lunfs-vms";
 const SAVED: &str = "/run/lunfs-vms/survey.json";
-
-/// Whether a path is on a volume or in a pool, by its spelling alone.
-pub(crate) fn is_on_volume(path: &str) -> bool {
-    path.starts_with("/@") || resolve::as_written(path.as_ref()).is_ok_and(|found| found.is_some())
-}
 
 /// What is wrong with a file of a VM that has disks on a volume.
 fn remark_on(file: &File) -> Option<String> {
@@ -204,14 +198,6 @@ fn save(survey: &Survey) -> Result<()> {
     let dir = fs::File::open(DIRECTORY)?;
     dir.lock()?;
     Ok(replace(SAVED.as_ref(), &serde_json::to_vec(survey)?, Outlives::Process).map(drop)?)
-}
-
-/// The paths of the backing chain of an image. One that is missing has none.
-pub(crate) fn backing_files(overlay: &str) -> Result<Vec<String>> {
-    match chain_of(overlay) {
-        Err(error) if failure_of(&error).kind == ErrorKind::NotFound => Ok(Vec::new()),
-        chain => Ok(chain?.into_iter().map(|backing| backing.path).collect()),
-    }
 }
 
 /// Publishes the VMs of this machine on its volumes, and reads those of the others. Returns also

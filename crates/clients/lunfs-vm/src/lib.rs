@@ -25,6 +25,7 @@ pub mod libvirt;
 mod manager;
 mod managers;
 pub mod proxmox;
+mod qemu_conf;
 pub mod setup;
 pub mod still;
 pub mod translate;

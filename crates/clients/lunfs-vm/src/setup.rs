@@ -7,7 +7,7 @@ use lunfs_client::fstab::{self, FSTAB};
 use lunfs_rules::quoted;
 
 use crate::command;
-use crate::libvirt::settings::{self, SETTINGS, SHARED};
+use crate::qemu_conf::{self, SETTINGS, SHARED};
 
 /// The volume for which a machine is prepared.
 pub struct Volume<'a> {
@@ -139,7 +139,7 @@ impl Entry {
     /// The contents of its file with it.
     pub fn added_to(&self, file: &[u8]) -> Vec<u8> {
         match self {
-            Entry::Shared(dir) => settings::with_shared(file, dir),
+            Entry::Shared(dir) => qemu_conf::with_shared(file, dir),
             _ if self.removed_from(file) != file => file.to_vec(),
             Entry::Mount(line) | Entry::Line { line, .. } => with_line(file, line),
         }
@@ -150,7 +150,7 @@ impl Entry {
         let point_of = |line: &str| Some(fstab::entry(line).filter(|it| it.is_volume)?.point);
         match self {
             Entry::Mount(own) => without_lines(file, |line| point_of(line) == point_of(own)),
-            Entry::Shared(dir) => settings::without_shared(file, dir),
+            Entry::Shared(dir) => qemu_conf::without_shared(file, dir),
             Entry::Line { line: own, .. } => without_lines(file, |line| line == own),
         }
     }

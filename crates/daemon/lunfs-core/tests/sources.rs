@@ -216,7 +216,9 @@ fn another_copy_is_compared_with_each_piece_that_has_arrived() {
     on_site(async |site| {
         let (d, v, remote) = (site.create(SourceMode::Filling).await, site.a, site.remote);
         let replace = || v.disks.start_fill(d, Some((b"two", &**remote)));
-        v.data.read(d, 0, 5 * MIB as usize).await.expect("a read");
+        for piece in [5, 4, 1, 0] {
+            v.data.read(d, piece * MIB, 1).await.expect("a read");
+        }
         sleep(site.env, 2000).await;
         remote.identity.set(1);
         remote.bytes.borrow_mut()[MIB as usize + 9] ^= 1;

@@ -4,7 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `sys` | the kernel and the C library |
+//! | `sys`, `privacy` | the kernel and the C library; who may open a disk |
 //! | `lun` | image files and block devices through io_uring or threads; compare-and-write |
 //! | `machine` | other users of a LUN or a mount on this machine; the local fence |
 //! | `array` | reservations, locks and heartbeats on a SCSI or NVMe LUN of several machines |

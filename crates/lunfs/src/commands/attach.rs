@@ -121,6 +121,9 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         "a loop device would show the bytes of the qcow2 file, not the disk in it; nothing was \
          done. `lunfs disk create NEW --from IMAGE` makes a disk of it"
     );
+    if occasion == Some(Occasion::Start) {
+        lunfs_vm::proxmox::ensure_large_sectors(&options.path)?;
+    }
     let wanted =
         LoopRequest { is_read_only: options.read_only, is_probed: options.format.is_none() };
     let request =

@@ -228,6 +228,6 @@ mod tests {
             room.contains("2 GiB more") && old.contains("\"old\" runs an older"),
             "{room}{old}"
         );
-        assert!(own.contains("/sys/block/{sdb,sdc}/device/rescan") && own.contains("map ds1`"));
+        assert!(own.contains("sdb/device/rescan /sys/block/sdc/") && own.contains("map ds1`"));
     }
 }

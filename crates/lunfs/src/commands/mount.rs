@@ -59,7 +59,8 @@ pub struct Options {
     source: PathBuf,
     /// Empty directory (see --nonempty), outside of other mounts of this volume
     dir: Option<PathBuf>,
-    /// Options as in mount(8): suid, dev, noexec, ro, ...; `remount` changes an existing mount.
+    /// Options as in mount(8): noexec, ro, ...; `remount` changes an existing mount. It is nosuid
+    /// and nodev, unless it has `allow-suid` and `allow-dev`.
     /// Also host=NAME, log=FILE, gone=SLOT/INCARNATION, nonempty, copy and allow-unsafe-locking,
     /// for the flags below; nodiscard, with which only `lunfs trim` gives space back;
     /// no-flush-logs, with which no disk gets a flush log; map-cache=SIZE, the memory for the maps

@@ -521,7 +521,7 @@ fn run_lossy_repair(all: &mut Comparison<'_>) {
 fn run_on_damage(all: &mut Comparison<'_>, inode: u64) {
     let fixture = all.fixture;
     kill_with_damaged_journal(fixture, &mut fixture.mount("c"), "c");
-    all.run(&["check --repair --give-up-journals volume.img"]);
+    all.run_with_code("check --repair --give-up-journals volume.img", 1);
     overwrite_block(fixture, SUPERBLOCK_COPIES[1].0);
     all.run_with_code("check volume.img", 1);
     all.run(&["check --repair volume.img"]);

@@ -18,7 +18,7 @@ fn a_user_without_groups_reads_no_disk_state_secret_or_log() {
     Vm::create(&machine.0.fixture.0.join("old/imported"), vec![vec![1; 4096]]);
     machine.ok(&format!(
         "{SYSTEMD}; sed -i 's/ --log c.log//' bin/mount; umask 022; chmod 755 .
-        lunfs unmount a; lunfs setup c.img c --yes; lunfs import old --to c --vm imported
+        lunfs unmount a; lunfs setup c.img c --name a --yes; lunfs import old --to c --vm imported
         yes | head -c 1M >image; cat image >c/pool/created; cp -p image c/pool/copied
         cp image c/converted; lunfs disk convert c/converted; cp image c/plain
         lunfs disk create c/pool/older --size 1M; chmod 644 c/pool/older
@@ -27,10 +27,14 @@ fn a_user_without_groups_reads_no_disk_state_secret_or_log() {
         printf 'RESTIC_REPOSITORY=%s\\nRESTIC_PASSWORD=x\\n' $PWD/nas >/etc/lunfs/backup.env
         lunfs backup init 2>&1 | grep 'is closed now'; lunfs backup create --domain web --monitor 1d
         chmod 644 c/pool/copied; lunfs attach c/pool/copied
-        lunfs disk copy c/pool/older c/copy; lunfs backup restore web --to c/pool"
+        lunfs disk copy c/pool/older c/copy; mkdir c/back; lunfs backup restore web --to c/back"
     ));
     let readable = machine.ok(READABLE);
-    let is_harmless = |file: &&str| file.starts_with("/var/lib/lunfs/") && file.ends_with(".json");
+    // What `status` and the metrics show.
+    let is_harmless = |file: &&str| {
+        file.starts_with("/var/lib/lunfs/") && file.ends_with(".json")
+            || *file == "/run/lunfs-vms/survey.json"
+    };
     let readable = Vec::from_iter(readable.lines().filter(|file| !is_harmless(file)));
     assert_eq!(readable, ["c/notes"]);
     machine.ok("findmnt c | grep nosuid,nodev; off web; lunfs unmount --force c");
@@ -73,8 +77,8 @@ fn a_storage_that_proxmox_has_dropped_is_reported_and_added_again() {
     machine.ok(&format!(
         "{SYSTEMD}; rm /etc/libvirt/qemu.conf; mkdir -p /etc/pve/qemu-server
         echo 'scsi0: c:100/vm-100-disk-0.raw' >/etc/pve/qemu-server/100.conf
-        echo 'printf \"lunfs: $3\\\\n path $5\\\\n\" >/etc/pve/storage.cfg' >bin/pvesm; chmod +x bin/*
-        lunfs setup c.img c --yes; : >/etc/pve/storage.cfg
+        echo 'printf \"lunfs: $3\\\\n path $5\\\\n\" >/etc/pve/storage.cfg' >bin/pvesm
+        chmod +x bin/*; lunfs setup c.img c --yes; : >/etc/pve/storage.cfg
         lunfs status --json | grep storage_missing; lunfs vm list | grep vm/100
         lunfs setup c.img c --yes; lunfs status; lunfs setup c.img c --yes --undo"
     ));

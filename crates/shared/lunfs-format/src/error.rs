@@ -27,7 +27,7 @@ pub enum DecodeError {
         found: u16,
     },
     /// The structure belongs to another volume.
-    #[error("it belongs to volume {found}")]
+    #[error("it belongs to another volume")]
     ForeignVolume {
         /// The other volume.
         found: VolumeId,

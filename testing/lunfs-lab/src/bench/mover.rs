@@ -9,8 +9,9 @@ use super::Binary;
 use super::site::Site;
 use crate::prove::{fio, median};
 
-const CLEAR: &str = "rm -f $b/copy";
-const EMPTY: &str = "rm -f $b/copy; lunfs disk create $b/copy --size $(stat -c %s $a/disk)";
+const CLEAR: &str = "[ ! -e $b/copy ] || lunfs rm $b/copy >&2";
+const EMPTY: &str = "[ ! -e $b/copy ] || lunfs rm $b/copy >&2
+    lunfs disk create $b/copy --size $(stat -c %s $a/disk)";
 /// A guest that reads and writes 4 KiB at random, for four seconds.
 const GUEST: &str = "fio --output-format=json --name=guest --ioengine=nbd --size=64M --rw=randrw \
     --uri=nbd+unix:///?socket=guest.sock --bs=4k --iodepth=4 --time_based --runtime=4";
@@ -58,7 +59,11 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
     let (full, changed) =
         (format!("{CLEAR}; {snapshot}"), format!("{}; {snapshot}", site.change()));
     let [full, incremental] = site.times(*rounds, [[&full, send], [&changed, send]])?;
-    let kept = guest_beside(&site, *rounds, "rm -f $b/copy; lunfs disk copy $a/disk $b/copy")?;
+    let kept = guest_beside(
+        &site,
+        *rounds,
+        "[ ! -e $b/copy ] || lunfs rm $b/copy >&2; lunfs disk copy $a/disk $b/copy",
+    )?;
     let [pause, longest, stall] = pauses(&site)?;
     site.run("rm $b/copy; lunfs disk create $a/ones --size 1G; yes | head -c 1G 1<>$a/ones")?;
     let memory = site.memory("lunfs disk copy $a/ones $b/copy")?;

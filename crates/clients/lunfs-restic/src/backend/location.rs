@@ -105,7 +105,8 @@ mod tests {
         ] {
             let parsed = Location::parse(text).map(|location| location.name());
             assert_eq!(parsed.as_deref().ok(), name);
-            assert!(!format!("{parsed:?}").contains("secret"), "{parsed:?}");
+            let shown = parsed.unwrap_or_else(|error| format!("{error:#}"));
+            assert!(!shown.contains("secret"), "{shown}");
         }
     }
 }

@@ -5,9 +5,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_client::failure::{refuse, require};
+use lunfs_api::ErrorKind;
+use lunfs_client::failure::{failure_of, refuse, require};
 use lunfs_mover::overlay;
-use lunfs_paths::finish;
+use lunfs_paths::{finish, resolve};
 use lunfs_sys::FILE_EXPORTS;
 use rustix::fs::OFlags;
 
@@ -97,4 +98,17 @@ fn beside(image: &Path, name: &Path) -> Result<PathBuf> {
     let is_same = path.canonicalize().is_ok_and(|resolved| resolved == real);
     require!(is_same, Invalid, "{} leads out of a symbolic link", name.display());
     Ok(path)
+}
+
+/// Whether a path is on a volume or in a pool, by its spelling alone.
+pub(crate) fn is_on_volume(path: &str) -> bool {
+    path.starts_with("/@") || resolve::as_written(path.as_ref()).is_ok_and(|found| found.is_some())
+}
+
+/// The paths of the backing chain of an image. One that is missing has none.
+pub(crate) fn backing_files(overlay: &str) -> Result<Vec<String>> {
+    match chain_of(overlay) {
+        Err(error) if failure_of(&error).kind == ErrorKind::NotFound => Ok(Vec::new()),
+        chain => Ok(chain?.into_iter().map(|backing| backing.path).collect()),
+    }
 }

@@ -68,9 +68,6 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
     let is_tpm = content == Content::Tpm;
-    if occasion == Some(Occasion::Start) {
-        crate::proxmox::ensure_large_sectors(real)?;
-    }
     let is_announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
     let export = || {
         let is_too_old = is_tpm && occasion.is_some() && !is_announced;

@@ -13,6 +13,7 @@ use super::domain::{DEFINED, SNAPSHOTS};
 use super::pools::{self, PoolKind};
 use super::xml::{Layer, Place, TpmState, Xml, child, exported_file};
 use crate::attach::backing::chain_of;
+use crate::attach::backing::{backing_files, is_on_volume};
 use crate::vm::{Attachment, File, Role};
 
 /// Where libvirt keeps the UEFI variables of a domain that names no file for them.
@@ -243,8 +244,8 @@ fn add_files(config: &Path, all: &mut DirectFiles) -> Result<()> {
     let name = xml.name().unwrap_or_default();
     let mut files = xml.files();
     // A drain reads the images on volumes itself.
-    for overlay in xml.overlays().filter(|path| !crate::census::is_on_volume(path)) {
-        let chain = crate::census::backing_files(overlay)?.into_iter();
+    for overlay in xml.overlays().filter(|path| !is_on_volume(path)) {
+        let chain = backing_files(overlay)?.into_iter();
         files.extend(chain.map(|path| File::new(Role::Backing, Attachment::Direct(path))));
     }
     for file in files {

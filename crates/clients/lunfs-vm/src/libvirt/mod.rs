@@ -29,7 +29,6 @@ pub mod incoming;
 pub mod pools;
 pub mod revert;
 mod sectors;
-pub(crate) mod settings;
 pub(crate) mod setup;
 mod snapshot_guard;
 mod standby;

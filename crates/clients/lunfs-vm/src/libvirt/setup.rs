@@ -9,9 +9,9 @@ use lunfs_sys::FILE_EXPORTS;
 
 use super::domain::VIRSH;
 use super::pools::{self, DEFINED, PoolKind};
-use super::settings::{self, SETTINGS, SHARED};
 use super::users::QEMU_USERS;
 use super::xml::escape;
+use crate::qemu_conf::{self, SETTINGS, SHARED};
 use crate::setup::{Action, Entry, Found, Needs, Scope, Step, Volume, is_below};
 
 const HUGE_PAGES: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
@@ -30,7 +30,7 @@ fn virsh(arguments: &[&str], input: &str) -> Action {
 /// Without these entries, libvirt refuses to migrate.
 fn shared_filesystems(point: &str) -> Result<[Step; 2]> {
     let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    let list = settings::shared(settings.as_bytes());
+    let list = qemu_conf::shared(settings.as_bytes());
     // Running VMs go on. The restart also loads the hook.
     let restart = Action::restart("try-restart", &["libvirtd", "virtqemud"]);
     let step = |key: &str, scope, dir: &str| {

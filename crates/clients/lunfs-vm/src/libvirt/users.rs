@@ -4,8 +4,8 @@ use anyhow::Result;
 use lunfs_client::accounts::Account;
 use lunfs_client::local_files::read_note;
 
-use super::settings::{self, SETTINGS};
 use super::xml::{Xml, child};
+use crate::qemu_conf::{self, SETTINGS};
 
 /// The users of swtpm if the settings name none: that of Ubuntu, and libvirt's own default.
 const TPM_USERS: [&str; 2] = ["swtpm", "tss"];
@@ -19,7 +19,7 @@ pub fn id_of(user: &str) -> Result<u32> {
 
 fn configured(key: &str, defaults: [&str; 2]) -> Result<Option<u32>> {
     let settings = read_note(SETTINGS.as_ref())?.unwrap_or_default();
-    match settings::string(settings.as_bytes(), key) {
+    match qemu_conf::string(settings.as_bytes(), key) {
         Some(user) => id_of(&user).map(Some),
         None => defaults.iter().find_map(|user| Account::User.find(user).transpose()).transpose(),
     }

@@ -29,6 +29,7 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::{names_in, read};
 use lunfs_client::process::Process;
 use lunfs_client::wait::poll;
+use lunfs_paths::{finish, resolve};
 use lunfs_rules::advice;
 
 use self::cluster::{GUESTS, STORAGES, Storage};
@@ -130,8 +131,8 @@ pub fn ensure_not_own(name: &str, task: Task<'_>) -> Result<()> {
     };
     let command = match task {
         Task::Add => {
-            format!(
-                "{move} for each drive, and {ha_manager}", move = advice!("qm disk move {} DRIVE STORAGE", vmid), ha_manager = advice!("ha-manager add {}", vmid))
+            let to_storage = advice!("qm disk move {} DRIVE STORAGE", vmid);
+            format!("{to_storage} for each drive, and {}", advice!("ha-manager add {}", vmid))
         }
         Task::Snapshot(name) => advice!("qm snapshot {} {}", vmid, name).to_string(),
         Task::ListSnapshots => advice!("qm listsnapshot {}", vmid).to_string(),
@@ -220,10 +221,11 @@ pub fn files(config: &str) -> Result<Vec<File>> {
 }
 
 /// Fails if a VM of this node would give the guest of an anchored disk sectors that are too small.
-pub(crate) fn ensure_large_sectors(disk: &Path) -> Result<()> {
+pub fn ensure_large_sectors(path: &Path) -> Result<()> {
     if !is_node() {
         return Ok(());
     }
+    let disk = &*finish::usable(&std::path::absolute(resolve::name(path))?)?;
     let Some(size) = Disk::find(disk)?.large_sector()? else { return Ok(()) };
     for vmid in own_ids()? {
         let config = read_config(vmid)?;

@@ -67,7 +67,7 @@ fn only_a_backup_gpt_of_the_lun_itself_is_erased() {
 fn a_first_superblock_that_is_outdated_or_foreign_costs_nothing() {
     let s = Sample::new(Journals::Overwritten);
     let (own, volume) = (&s.superblock, VolumeId([9; 16]));
-    let foreign = Superblock { volume, identity: volume, ..own.clone() };
+    let foreign = Superblock { volume, ..own.clone() }.with_identity(volume);
     for first in
         [own.with_upgrade(Upgrade::Original), own.with_upgrade(Upgrade::SubextentsBegun), foreign]
     {

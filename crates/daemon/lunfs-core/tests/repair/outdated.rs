@@ -122,7 +122,7 @@ fn a_growth_that_only_the_groups_show_is_left_to_the_administrator() {
         assert_intact(&world, grown.file).await;
 
         let world = grown.with_old_start(STARTS[1]);
-        let id = read_superblock(&world.env).await.expect("outdated").volume.to_string();
+        let id = read_superblock(&world.env).await.expect("outdated").identity.to_string();
         assert_ne!(repair(&world, Some(&id)).await.expect("chosen").losses, []);
     });
 }
@@ -209,7 +209,7 @@ fn a_smaller_volume_that_was_restored_with_a_live_host_mounts_once_it_is_chosen(
         let world = World { env: lun.env(), time: world.time.clone(), lun };
 
         assert!(ensure_current_start(&*world.lun).await.is_err());
-        let id = read_superblock(&world.env).await.expect("restored").volume.to_string();
+        let id = read_superblock(&world.env).await.expect("restored").identity.to_string();
         assert_eq!(repair(&world, Some(&id)).await.expect("chosen").losses, []);
         assert_eq!(ensure_current_start(&*world.lun).await, Ok(()));
     });
@@ -237,13 +237,14 @@ fn superblocks_of_a_former_volume_do_not_cost_the_present_one() {
             mkfs(&world.env).await;
             let before = world.lun.get(0, len as usize);
             mkfs(&world.env).await;
-            let present = read_superblock(&world.env).await.expect("formatted").volume.to_string();
+            let present =
+                read_superblock(&world.env).await.expect("formatted").identity.to_string();
             let file = write_file(&world).await;
             world.lun.put(0, &before);
             let former = Superblock::decode(&before[..BLOCK], SUPERBLOCK_COPIES[0]).expect("valid");
             assert!(ensure_current_start(&*world.lun).await.is_err());
             let why = refusal(&world).await;
-            assert!(why.contains(&present) && why.contains(&former.volume.to_string()), "{why}");
+            assert!(why.contains(&present) && why.contains(&former.identity.to_string()), "{why}");
             assert_eq!(repair(&world, Some(&present)).await.expect("chosen").losses, []);
             assert_intact(&world, file).await;
         });

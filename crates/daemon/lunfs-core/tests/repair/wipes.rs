@@ -97,7 +97,7 @@ impl Site {
                 logical_block: None,
             };
             mkfs_with(&env, sizes(1024)).await;
-            let former = read_superblock(&env).await.expect("formatted").volume;
+            let former = read_superblock(&env).await.expect("formatted").identity;
             mkfs_with(&env, sizes((GROUP / BLOCK_SIZE) as u32)).await;
             let (a, b) = (mount(&env, "a").await, mount(&env, "b").await);
             let first = Box::pin(async {
@@ -142,7 +142,7 @@ impl Site {
     }
 
     fn repair_at_any_price(&self, world: &World) -> Plan {
-        let id = self.superblock.volume.to_string();
+        let id = self.superblock.identity.to_string();
         let options =
             RepairOptions { give_up_journals: true, volume: Some(&id), ..Default::default() };
         repair(world, options).expect("repair")
@@ -232,7 +232,7 @@ fn an_overwritten_journal_must_be_given_up_and_costs_only_its_own_changes() {
 fn a_repair_does_not_choose_between_a_volume_and_its_predecessor() {
     let site = Site::new(false);
     let why = refusal(&site.with(0, &vec![0; 10 << 20]));
-    assert!([site.former, site.superblock.volume].iter().all(|id| why.contains(&id.to_string())));
+    assert!([site.former, site.superblock.identity].iter().all(|id| why.contains(&id.to_string())));
     // The first slot shows which was formatted last.
     let world = site.with(0, &vec![0; 4 << 20]);
     assert_eq!(repair(&world, RepairOptions::default()).expect("repair").losses, []);
@@ -241,7 +241,7 @@ fn a_repair_does_not_choose_between_a_volume_and_its_predecessor() {
 #[test]
 fn neither_a_mount_nor_a_repair_overlooks_what_a_partition_holds() {
     let (site, other) = (Site::new(false), VolumeId([9; 16]));
-    let volume = Superblock { volume: other, identity: other, ..site.superblock.clone() };
+    let volume = Superblock { volume: other, ..site.superblock.clone() }.with_identity(other);
     let volume = volume.encode(BlockNo(0)).to_vec();
     for (lost, sector, head, named) in [
         (2 << 20, 2048u32, &volume[..], "which begins at 1 MiB"),

@@ -275,7 +275,8 @@ fn a_volume_converts_both_ways_and_loses_the_method_with_the_reservation() {
         }
         san.machine(8).tune(local, false).await.expect("tune");
         let superblock = read_superblock(&san.env).await.expect("superblock");
-        assert_eq!(superblock.with_upgrade(lunfs_format::Upgrade::Original).incompat, 0);
+        let original = superblock.with_upgrade(lunfs_format::Upgrade::Original);
+        assert_eq!(original.with_identity(original.volume).incompat, 0);
     });
 }
 

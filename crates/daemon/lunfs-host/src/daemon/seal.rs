@@ -65,8 +65,8 @@ impl Seal {
 impl Drop for Seal {
     fn drop(&mut self) {
         if let Some(Err(error)) = self.dir.as_ref().map(clear) {
-            let dir = self.point.display();
-            tracing::error!(event = "restart", %error, "after the unmount, run {chattr}", chattr = advice!("chattr -i {}", dir));
+            let chattr = advice!("chattr -i {}", self.point.display());
+            tracing::error!(event = "restart", %error, "after the unmount, run {chattr}");
         }
     }
 }

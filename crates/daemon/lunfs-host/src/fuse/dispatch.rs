@@ -262,8 +262,10 @@ impl Context<'_> {
                 let (entry, opened) = server.create(node, &name, new, is_exclusive, flags).await?;
                 if let Err(error) = self.commit_names().await {
                     server.close(opened.0).await;
+                    server.forget(entry.node, 1);
                     return Err(error);
                 }
+                server.handles.borrow_mut().begin_creation(opened.0, recipient.thread);
                 let entry = server.grant_added((node, name), entry, recipient);
                 return Ok(encode::created(&entry, opened.0, open_flags(opened.1)));
             }
@@ -283,7 +285,7 @@ impl Context<'_> {
             other => unreachable!("{other:?} creates no file"),
         };
         let entry = server.create_node(node, &name, new).await?;
-        self.commit_names().await?;
+        self.commit_names().await.inspect_err(|_| server.forget(entry.node, 1))?;
         Ok(encode::entry(&server.grant_added((node, name), entry, recipient)))
     }
 

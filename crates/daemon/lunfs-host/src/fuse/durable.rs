@@ -42,10 +42,10 @@ impl Server {
         }
     }
 
-    /// The same for a change of attributes. Those of a file that is being created wait for its
-    /// `close`, or `cp -p` and `tar` would commit five times for each file.
+    /// The same for a change of attributes. Those that a thread gives a file which it is creating
+    /// wait for its `close`, or `cp -p` and `tar` would commit five times for each file.
     pub(super) async fn commit_attributes(&self, file: FileId, thread: u32) -> FuseResult<()> {
-        if self.handles.borrow_mut().leave_to_creator(file) {
+        if self.handles.borrow_mut().leave_to_creator(file, thread) {
             return Ok(());
         }
         self.commit(file, thread).await

@@ -154,8 +154,8 @@ pub struct Handles {
     open: HashMap<u64, OpenHandle>,
     /// Those through which their file was changed.
     writing: HashSet<u64>,
-    /// Those that have created their files, until their first `close`.
-    creating: HashMap<FileId, u64>,
+    /// Those that have created their files, until their first `close`, with the creating threads.
+    creating: HashMap<u64, u32>,
     last: u64,
 }
 
@@ -189,23 +189,26 @@ impl Handles {
         self.writing.contains(&handle)
     }
 
-    /// Notes that a handle has created its file.
-    pub fn begin_creation(&mut self, handle: u64) {
-        self.creating.extend(self.file(handle).map(|file| (file, handle)));
+    /// Notes that a thread has created the file of a handle.
+    pub fn begin_creation(&mut self, handle: u64, thread: u32) {
+        self.creating.insert(handle, thread);
     }
 
-    /// Counts a change as one through the handle that is creating the file, if there is one.
-    pub fn leave_to_creator(&mut self, file: FileId) -> bool {
-        let creator = self.creating.get(&file).copied();
-        self.writing.extend(creator);
-        creator.is_some()
+    /// Counts a change as one through the handle with which `thread` is creating the file, if any.
+    pub fn leave_to_creator(&mut self, file: FileId, thread: u32) -> bool {
+        // All threads outside our PID namespace have the ID 0.
+        let mut own =
+            self.creating.iter().filter(|(_, creator)| **creator == thread && thread != 0);
+        let Some((&handle, _)) = own.find(|(handle, _)| self.file(**handle) == Ok(file)) else {
+            return false;
+        };
+        self.writing.insert(handle);
+        true
     }
 
     /// Returns whether a handle was creating its file.
     pub fn end_creation(&mut self, handle: u64) -> bool {
-        let created =
-            self.file(handle).ok().filter(|file| self.creating.get(file) == Some(&handle));
-        created.is_some_and(|file| self.creating.remove(&file).is_some())
+        self.creating.remove(&handle).is_some()
     }
 
     pub fn remove(&mut self, handle: u64) -> Option<OpenHandle> {

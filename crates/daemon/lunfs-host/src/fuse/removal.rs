@@ -1,6 +1,9 @@
 //! Keeps `rm` and `mv` from deleting the snapshots of a disk along with its last name.
 
+use lunfs_api::transfer::{Role, RoleKind};
 use lunfs_core::{FileId, Kind};
+use lunfs_format::xattr::ROLE_XATTR;
+use lunfs_rules::disk_state::Operation;
 use lunfs_rules::vm_files::is_wanted_snapshot;
 use rustix::io::Errno;
 
@@ -11,21 +14,34 @@ use crate::fuse_wire::translate::OrErrno;
 impl Server {
     /// Fails if the loss of a name would delete snapshots that a person has asked for.
     pub(super) async fn ensure_no_snapshots(&self, dir: FileId, name: &[u8]) -> FuseResult<()> {
-        let snapshots = async {
+        let is_kept = async {
             let file = self.volume.dirs.lookup(dir, name).await?;
             if !file.is_disk || file.nlink > 1 {
-                return Ok(Vec::new());
+                return Ok(false);
             }
-            self.volume.disks.snapshots(file.id).await
+            // The snapshots of either disk of a move or a copy are on the other one too.
+            let role = match self.volume.files.get_xattr(file.id, ROLE_XATTR).await {
+                Err(error) if error.kind == Kind::NoAttribute => None,
+                role => Some(Role::decode(&role?)),
+            };
+            if role.is_some_and(|role| role.kind != RoleKind::Replica) {
+                return Ok(false);
+            }
+            let snapshots = self.volume.disks.snapshots(file.id).await?;
+            if !snapshots.iter().any(|snapshot| is_wanted_snapshot(&snapshot.name)) {
+                return Ok(false);
+            }
+            // That the disk is in use is the more urgent answer.
+            self.volume.disks.check(file.id, Operation::Unlink).await.map(|()| true)
         };
-        let snapshots = match snapshots.await {
+        let is_kept = match is_kept.await {
             // The removal itself deals with a missing file, and with a damaged one.
             Err(error) if matches!(error.kind, Kind::NotFound | Kind::Stale | Kind::Corrupt) => {
-                return Ok(());
+                false
             }
             found => found.or_errno()?,
         };
-        if !snapshots.iter().any(|snapshot| is_wanted_snapshot(&snapshot.name)) {
+        if !is_kept {
             return Ok(());
         }
         let name = String::from_utf8_lossy(name);

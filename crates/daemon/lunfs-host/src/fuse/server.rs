@@ -234,7 +234,6 @@ impl Server {
             error => error,
         })?;
         let opened = self.open(entry.node, flags).await?;
-        self.handles.borrow_mut().begin_creation(opened.0);
         Ok((entry, opened))
     }
 
@@ -327,16 +326,17 @@ impl Server {
             set.mode = set.mode.map(|mode| writer.mode_after_write(mode, gid));
         }
         let change = self.volume.files.setattr(file, set);
-        let mut attr = match has_size {
-            true => self.open_files.resize(file, change).await.or_errno()?,
-            false => change.await.or_errno()?,
-        };
-        // The `close` of that handle commits its truncation.
-        if has_size && handle.is_some() {
+        if has_size {
+            let attr = self.open_files.resize(file, change).await.or_errno()?;
+            // The `close` of a handle commits its truncation.
+            if handle.is_none() {
+                self.commit_attributes(file, thread).await?;
+            }
             return Ok(self.attr(attr));
         }
+        let attr = change.await.or_errno()?;
         self.commit_attributes(file, thread).await?;
-        attr = self.refreshed(attr).await;
+        let attr = self.refreshed(attr).await;
         self.open_files.prepare_size_report(file, attr.size).await;
         Ok(self.attr(attr))
     }

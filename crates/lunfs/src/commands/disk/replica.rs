@@ -8,7 +8,7 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
-use lunfs_mover::{promotion, traits};
+use lunfs_mover::{plan, promotion, traits};
 use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, errln, outln};
 
@@ -84,7 +84,7 @@ pub fn promote(
 fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> Result<()> {
     let snapshot = promotion::promote(disk, snapshot, force)?.map(|version| version.name);
     lunfs_expected::forget_replica(disk);
-    if snapshot.as_deref().is_some_and(promotion::is_of_demotion) {
+    if snapshot.as_deref().is_some_and(|name| name.starts_with(plan::DEMOTED)) {
         errln!("{} is as it was at its demotion, without any writes of another site", disk.shown());
     }
     if let Some(warning) = traits::allocate(disk, false) {

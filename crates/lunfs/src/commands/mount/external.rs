@@ -33,7 +33,7 @@ pub struct Options {
     source: PathBuf,
     /// Mount point
     dir: PathBuf,
-    /// Options of mount(8), such as ro, suid, dev and remount, and those of lunfs-mount(8):
+    /// Options of mount(8), such as ro, noexec and remount, and those of lunfs-mount(8):
     /// host=NAME, log=FILE, nonempty, copy, gone=SLOT/INCARNATION
     #[arg(short = 'o', value_name = "LIST")]
     options: Vec<String>,

@@ -26,6 +26,9 @@ const FLAGS: &[(&str, MountFlags, MountFlags)] = &{
         ("suid", NONE, MountFlags::NOSUID),
         ("nodev", MountFlags::NODEV, NONE),
         ("dev", NONE, MountFlags::NODEV),
+        // mount(8) before 2.39 passes neither `suid` nor `dev` on, and libfuse's helper adds both.
+        ("allow-suid", NONE, MountFlags::NOSUID),
+        ("allow-dev", NONE, MountFlags::NODEV),
         ("noexec", MountFlags::NOEXEC, NONE),
         ("exec", NONE, MountFlags::NOEXEC),
         ("nosymfollow", MountFlags::NOSYMFOLLOW, NONE),

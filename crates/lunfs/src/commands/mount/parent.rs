@@ -88,7 +88,7 @@ pub fn run(options: &Options, retries: bool) -> Result<ExitCode> {
     succession::lift_seal(&point);
     raise_limits();
     listen_for_signals(options.supervised.then(|| point.clone()))?;
-    let mut rejoining = Rejoining::new(&point, MountOptions::parse(&options.options)?.rejoin);
+    let mut rejoining = Rejoining::new(&point, &MountOptions::parse(&options.options)?);
     if options.unattended && options.resume && !rejoining.find_dead_mount()? {
         return Ok(ExitCode::SUCCESS);
     }

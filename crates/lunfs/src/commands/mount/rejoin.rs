@@ -25,8 +25,9 @@ use lunfs_rules::rejoin::{Condition, Decision, End, LunState, Refusal, Situation
 use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::{Rejoin, Subject, synced_data};
 use lunfs_sys::{Mount, boottime, now_ms};
+use rustix::mount::MountFlags;
 
-use super::succession;
+use super::{MountOptions, succession};
 use crate::systemd::{self, logins, notify, service};
 
 /// The pause between two reads of the LUN.
@@ -41,6 +42,8 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Rejoining {
     point: PathBuf,
     attempts_max: u32,
+    /// No VM can write through this mount.
+    is_read_only: bool,
     rejoins: u32,
     /// A daemon was fenced, and none has mounted since.
     is_rejoining: bool,
@@ -54,8 +57,10 @@ pub(super) struct Rejoining {
 }
 
 impl Rejoining {
-    pub fn new(point: &Path, attempts_max: u32) -> Rejoining {
-        Rejoining { point: point.into(), attempts_max, ..Rejoining::default() }
+    pub fn new(point: &Path, options: &MountOptions) -> Rejoining {
+        let attempts_max = options.rejoin;
+        let is_read_only = options.flags.contains(MountFlags::RDONLY);
+        Rejoining { point: point.into(), attempts_max, is_read_only, ..Rejoining::default() }
     }
 
     pub fn note_mounted(&mut self, mount: Option<&Mount>) {
@@ -181,7 +186,9 @@ impl Rejoining {
             // A local fence kills the daemon, and the guard would keep its workloads frozen.
             cause::store_fence(dead, "it was killed");
         }
+        // Only a writable mount would remove it again.
         if refusal.outlasts_boot()
+            && !self.is_read_only
             && let Err(error) = earlier_boot::store_refusal(&self.point, refusal)
         {
             tracing::error!(event = "stays_out", %error, "the next boot may mount the volume");

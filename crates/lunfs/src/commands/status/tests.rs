@@ -12,6 +12,7 @@ use lunfs_health::{
 };
 use lunfs_pool::Backlog;
 use lunfs_pool::watched::Watched;
+use lunfs_rules::census::{KnownVm, Survey};
 use lunfs_sys::HostError;
 use serde_json::{Value, from_value, json};
 
@@ -343,6 +344,7 @@ fn faults_of_data() -> Vec<Fault<Observation>> {
         (listed(json!({ "invalid": 1 })), Unknown, "query_failed", "watchlist"),
         (in_pool(Watched { is_mounted: false, ..member("/b") }), Critical, "member_missing", "/b"),
         (in_pool(Watched { is_split: true, ..member("/m") }), Critical, "members_split", "--force"),
+        (in_pool(Watched { duplicates: 1, ..member("/m") }), Critical, "names_duplicate", "work"),
         (in_pool(Watched { backlog: blocked, ..member("/m") }), Warning, "moves_blocked", ": 2"),
         (
             watched("holds", json!([{ "name": "l", "is_frozen": true }])),
@@ -381,7 +383,10 @@ fn faults_of_the_machine() -> Vec<Fault<Machine>> {
         let local = Local { findings: vec![finding], expected: vec![backup], ..Local::default() };
         (with(local), level, *code, "lost look")
     });
+    let vm = KnownVm { missing_storages: ["ds1".into()].into(), ..KnownVm::default() };
+    let vms = Survey { own: vec![vm], ..Survey::default() };
     let others = [
+        (with(Local { vms, ..Local::default() }), Critical, "storage_missing", "storage ds1"),
         (Machine::default(), Unknown, "no_mounts", "no lunfs volume"),
         (
             with(Local { unreadable: vec!["denied".into()], ..Local::default() }),

@@ -25,7 +25,7 @@ pub fn case(name: impl Into<String>, run: impl Fn(&Path) -> String + 'static) ->
 pub fn compare(cases: &[Case]) {
     let fixture = Fixture::public();
     let ext4 = mount_ext4(&fixture);
-    let host = fixture.mount("a");
+    let host = fixture.mount_with("a", &[("LUNFS_MOUNT_OPTIONS", "allow-suid,allow-dev")]);
     let mut different = Vec::new();
     for (number, case) in cases.iter().enumerate() {
         let [here, there] = [&host.point, &ext4.0].map(|root| {

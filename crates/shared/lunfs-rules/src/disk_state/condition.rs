@@ -30,7 +30,8 @@ macro_rules! conditions {
 
             /// What ends it, for the disk at this path. It may be empty.
             pub fn remedy(self, path: &str) -> String {
-                match self { $(Condition::$variant => $remedy,)* }.replace("DISK", &crate::quoted(path))
+                let remedy = match self { $(Condition::$variant => $remedy,)* };
+                remedy.replace("DISK", &crate::quoted(path))
             }
         }
     };

@@ -32,7 +32,9 @@ impl Guest {
         let name = format!("{}-{route:?}-{mb}", machine.name());
         let disk = format!("{DIR}/{name}.raw");
         let shell = machine.shell();
-        shell.check(&format!("rm -f {disk}; lunfs disk create {disk} --size {mb}M"))?;
+        shell.check(&format!(
+            "[ ! -e {disk} ] || lunfs rm {disk}; lunfs disk create {disk} --size {mb}M"
+        ))?;
         let workload = match route {
             Route::Export | Route::File => "write-image",
             Route::Database => {

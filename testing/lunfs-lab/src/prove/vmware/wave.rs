@@ -30,7 +30,8 @@ for n in $(seq 10 19); do sed -i "s/0e 0f/0e $n/" old/vm$n/vm$n.vmx; done"#;
 
 /// Each kill comes as soon as the first disk of some VM has a part.
 const IMPORT: &str = r#"
-set -- lunfs import old --all --to $d $(seq -f --new-tpm=vm%g 10 14) --bridge 'VM Network=br0,tag=20'
+tpms=$(seq -f --new-tpm=vm%g 10 14)
+set -- lunfs import old --all --to $d $tpms --bridge 'VM Network=br0,tag=20'
 "$@" --dry-run
 for n in 03 12; do
     "$@" --rate 4M & timeout 120 sh -c "until [ -s $d/vm$n/*-0.raw.partial ]; do sleep 0.02; done"
