@@ -102,7 +102,7 @@ fn deleted_snapshots_are_named_and_can_be_kept() {
     for disk in ["a/vm", "a/db", "a/bare"] {
         run_ok(&fixture, &["disk", "create", disk, "--size", "1M"]);
     }
-    for snapshot in ["a/vm@monday", "a/vm@tuesday", "a/db@lunfs-before upgrade"] {
+    for snapshot in ["a/vm@monday", "a/vm@tuesday", "a/db@lunfs-transfer-before upgrade"] {
         run_ok(&fixture, &["snapshot", "create", snapshot]);
     }
     let message = fixture.refused(&["disk", "delete", "--if-no-snapshots", "b/vm"]);

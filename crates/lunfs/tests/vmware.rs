@@ -332,6 +332,8 @@ fn disks_of_an_earlier_import_stay_only_together_and_complete() {
     ok(&fixture, &format!("rm -r a/web; {IMPORT} --instant --rate 1"));
     // It made zeroes of what its source still had.
     refused(&fixture, "lunfs disk fill --give-up a/web/web-1.raw", "answers");
+    ok(&fixture, "chmod 600 old/web/d0-flat.vmdk; lunfs restart a");
+    refused(&fixture, "lunfs disk fill --give-up a/web/web-0.raw", "--from SOURCE");
     ok(&fixture, "mv old gone; lunfs restart a; lunfs disk fill --give-up a/web/web-0.raw");
     after("mv gone old", "web-0.raw exists, and is no import");
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lunfs_api::request;
-use lunfs_api::source::InUse;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_format::xattr::{IMPORTED_XATTR, LINEAGE_XATTR};
+use lunfs_rules::advice;
 
 /// A source that neither fails nor answers for this long counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
@@ -19,7 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Gives up the source, and returns the bytes that the current state loses. Before any change,
 /// `report` gets each lost range: of the current state, and then of each snapshot, with its name.
 pub fn give_up(disk: &Disk, report: impl Fn(Option<&str>, &Range<u64>)) -> Result<u64> {
-    ensure_lost(disk)?;
     let lost = absent_ranges(disk, None)?;
     lost.iter().for_each(|range| report(None, range));
     for version in disk.history()?.versions {
@@ -35,8 +34,8 @@ pub fn give_up(disk: &Disk, report: impl Fn(Option<&str>, &Range<u64>)) -> Resul
     Ok(lost.iter().map(|range| range.end - range.start).sum())
 }
 
-/// Starts the fill, and fails if that gets anything from the source.
-fn ensure_lost(disk: &Disk) -> Result<()> {
+/// Starts the fill, and fails if the source answers.
+pub fn ensure_lost(disk: &Disk) -> Result<()> {
     // A source without a description was given up already, or cannot be read by this version.
     if disk.source()?.is_none_or(|needed| needed.description.is_none()) {
         return Ok(());
@@ -53,8 +52,19 @@ fn ensure_lost(disk: &Disk) -> Result<()> {
             disk.shown()
         );
         let sources = disk.call(request::Watch { since: None })?.sources;
-        let fails = |source: &InUse| source.path == Some(disk.path()) && source.fault.is_some();
-        if began.elapsed() > RETRIES && sources.iter().any(fails) {
+        let own = sources.iter().find(|source| source.path == Some(disk.path()));
+        if let Some(source) = own
+            && source.fault.is_some()
+            && began.elapsed() > RETRIES
+        {
+            require!(
+                !source.has_changed,
+                Busy,
+                "the source of {} answers, but it or its attributes have changed; nothing was \
+                 given up. If it has the same contents, run {}; otherwise add --force",
+                disk.shown(),
+                advice!("lunfs disk fill {} --from SOURCE", disk.shown())
+            );
             break;
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -10,26 +10,13 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result};
 use lunfs_api::transfer::{Pending, Version};
+pub use lunfs_rules::snapshot_names::{
+    BACKED_UP, DEMOTED, OF_VM, REPLICATED, TEMPORARY, is_of_routine,
+};
 use siphasher::sip128::{Hasher128 as _, SipHasher24};
 
-/// Begins the names of the snapshots that a transfer makes for itself.
-pub const TEMPORARY: &str = "lunfs-transfer-";
-/// Begins the names of the snapshots on which the next backup builds.
-pub const BACKED_UP: &str = "lunfs-backup-";
-/// Begins the names of the snapshots of `lunfs replicate`.
-pub const REPLICATED: &str = "lunfs-replica-";
-/// Begins the name of the snapshot that keeps a demoted disk's last state.
-pub const DEMOTED: &str = "demoted-";
-/// Begins the names of the snapshots of `lunfs vm snapshot`.
-pub const OF_VM: &str = "lunfs-vm-";
 /// The newest versions that a state names.
 const NAMED_MAX: usize = 64;
-
-/// Whether a routine of a disk keeps this snapshot for its next run. On any other disk, nothing
-/// would delete it.
-pub fn is_of_routine(name: &str) -> bool {
-    [BACKED_UP, REPLICATED].iter().any(|prefix| name.starts_with(prefix))
-}
 
 /// The ID of a version.
 pub fn id_of(lineage: &str, Version { name, created: (seconds, nanos), size }: &Version) -> String {

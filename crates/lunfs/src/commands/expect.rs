@@ -178,6 +178,12 @@ impl Work {
 
 fn add(work: &Work, within: Duration, volume: Option<&Path>) -> Result<Vec<ExpectedRow>> {
     let (subject, limit) = (work.subject(), Limit::Given(within));
+    let is_url = subject.kind == Routine::Backup && !subject.target.starts_with('/');
+    require!(
+        !is_url || !subject.target.contains(['@', '?']),
+        Invalid,
+        "all users can read --to, so give the repository without a login; nothing was done"
+    );
     let mut added = Vec::new();
     let mut expect = |mut all: Expectations, mount: &lunfs_sys::Mount| {
         require!(!mount.is_read_only(), ReadOnly, "{} is mounted read-only", encode(&mount.point));

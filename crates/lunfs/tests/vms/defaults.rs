@@ -2,6 +2,7 @@
 
 use lunfs_harness::vmdk::Vm;
 use lunfs_needs::test_needs;
+use rustix::fs::{XattrFlags, setxattr};
 
 use super::Machine;
 use super::setup::SYSTEMD;
@@ -21,14 +22,22 @@ fn a_user_without_groups_reads_no_disk_state_secret_or_log() {
         lunfs unmount a; lunfs setup c.img c --name a --yes; lunfs import old --to c --vm imported
         yes | head -c 1M >image; cat image >c/pool/created; cp -p image c/pool/copied
         cp image c/converted; lunfs disk convert c/converted; cp image c/plain
-        lunfs disk create c/pool/older --size 1M; chmod 644 c/pool/older
+        lunfs disk create c/pool/older --size 1M
         domain web c/plain c/pool/older; lunfs vm add web; on web; echo readable >c/notes
         unset RESTIC_REPOSITORY RESTIC_PASSWORD
         printf 'RESTIC_REPOSITORY=%s\\nRESTIC_PASSWORD=x\\n' $PWD/nas >/etc/lunfs/backup.env
         lunfs backup init 2>&1 | grep 'is closed now'; lunfs backup create --domain web --monitor 1d
-        chmod 644 c/pool/copied; lunfs attach c/pool/copied
+        install image c/pool/installed
         lunfs disk copy c/pool/older c/copy; mkdir c/back; lunfs backup restore web --to c/back"
     ));
+    // As a disk of 0.7.0 may be. `chmod` no longer opens one.
+    let entry = |tag: u16, bits: u16| [tag, bits, u16::MAX, u16::MAX].map(u16::to_le_bytes);
+    let entries = [entry(1, 6), entry(4, 4), entry(0x20, 4)];
+    let acl = [&2u32.to_le_bytes(), entries.as_flattened().as_flattened()].concat();
+    let open = machine.0.fixture.0.join("c/pool/copied");
+    setxattr(open, "system.posix_acl_access", &acl, XattrFlags::empty()).expect("an ACL");
+    machine.ok("[ $(stat -c %a c/pool/copied) = 644 ]; lunfs attach c/pool/copied");
+
     let readable = machine.ok(READABLE);
     // What `status` and the metrics show.
     let is_harmless = |file: &&str| {
@@ -46,6 +55,7 @@ fn a_location_that_is_refused_leaves_no_secret_behind() {
     Machine::new("defaults-location").ok(
         "lunfs disk create a/d --size 1M; export RESTIC_REPOSITORY=s3:key:hidden@127.0.0.1/bucket
         never lunfs backup create a/d --monitor 1d >said 2>&1; grep -q 'keys of S3' said
+        never lunfs expect add backup a/d --within 1d --to rest:http://me:hidden@host 2>>said
         lunfs metrics >>said; lunfs status >>said || :; never grep hidden said",
     );
 }
@@ -53,13 +63,14 @@ fn a_location_that_is_refused_leaves_no_secret_behind() {
 #[test_needs(fuse)]
 fn only_lunfs_deletes_a_disk_with_snapshots() {
     let machine = Machine::new("defaults-rm");
-    machine
-        .ok("for d in d e; do lunfs disk create a/$d --size 1M; done; lunfs snapshot create a/d@s");
-    for line in ["rm a/d", "mv a/e a/d"] {
+    machine.ok("for d in d e; do lunfs disk create a/$d --size 1M; done; mkdir a/far
+        lunfs snapshot create a/d@lunfs-0.8; lunfs replicate a/e --to $PWD/a/far");
+    for line in ["rm a/d", "mv a/e a/d", "rm a/far/e"] {
         machine.refused(line, "not permitted");
     }
-    machine
-        .ok("ln a/d a/link; rm a/link; mv a/d a/e; lunfs snapshot list a/e | grep s; lunfs rm a/e");
+    machine.ok(
+        "ln a/d a/link; rm a/link; mv a/d a/e; lunfs snapshot list a/e | grep 0.8; lunfs rm a/e",
+    );
 }
 
 /// The VM did not start any more.

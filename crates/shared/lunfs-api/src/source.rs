@@ -168,6 +168,8 @@ pub struct InUse {
     pub waited_ms: u64,
     /// Why the work does not advance; empty if that is hidden like `path`.
     pub fault: Option<String>,
+    /// It answers, but with another identity or size.
+    pub has_changed: bool,
 }
 
 /// A request to the process of a source.

@@ -43,12 +43,6 @@ pub fn is_definition(name: &Path) -> bool {
     has_extension(name, &["xml", "conf"])
 }
 
-/// Whether a person has asked for a snapshot, of a disk or of its VM. Backups, replication and
-/// transfers make the others again.
-pub fn is_wanted_snapshot(name: &[u8]) -> bool {
-    !name.starts_with(b"lunfs-") || name.starts_with(b"lunfs-vm-")
-}
-
 /// Whether VMs only read a file: an ISO image, or a cloud-init drive of Proxmox VE.
 pub fn is_medium(name: &Path) -> bool {
     let file = file_name(name);

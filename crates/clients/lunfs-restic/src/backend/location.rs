@@ -67,6 +67,7 @@ impl<'a> Location<'a> {
             Some(("rest", url)) => {
                 let (scheme, rest) = url.split_once("://").context("rest: needs a URL")?;
                 let (login, place) = split_login(rest);
+                ensure!(!place.contains(['?', '#']), "the URL of rest: must end with its path");
                 Location::Rest { url: format!("{scheme}://{}", place.trim_end_matches('/')), login }
             }
             Some(("s3", url)) => Location::S3(Bucket::parse(url)?),
@@ -99,6 +100,7 @@ mod tests {
             ("s3:host/bucket/dir", Some("s3:host/bucket/dir")),
             ("local:/a:b", Some("/a:b")),
             ("rest:me:secret@host/", None),
+            ("rest:http://host/x?token=secret", None),
             ("s3:key:secret@host/bucket", None),
             ("s3:https://key:secret/more@host/bucket", None),
             ("https://me:secret@host/", None),

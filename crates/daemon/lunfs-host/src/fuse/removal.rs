@@ -4,7 +4,7 @@ use lunfs_api::transfer::{Role, RoleKind};
 use lunfs_core::{FileId, Kind};
 use lunfs_format::xattr::ROLE_XATTR;
 use lunfs_rules::disk_state::Operation;
-use lunfs_rules::vm_files::is_wanted_snapshot;
+use lunfs_rules::snapshot_names::is_wanted;
 use rustix::io::Errno;
 
 use super::device::FuseResult;
@@ -12,7 +12,8 @@ use super::server::Server;
 use crate::fuse_wire::translate::OrErrno;
 
 impl Server {
-    /// Fails if the loss of a name would delete snapshots that a person has asked for.
+    /// Fails if the loss of a name would delete snapshots that a person has asked for, or that a
+    /// replica has received.
     pub(super) async fn ensure_no_snapshots(&self, dir: FileId, name: &[u8]) -> FuseResult<()> {
         let is_kept = async {
             let file = self.volume.dirs.lookup(dir, name).await?;
@@ -24,11 +25,12 @@ impl Server {
                 Err(error) if error.kind == Kind::NoAttribute => None,
                 role => Some(Role::decode(&role?)),
             };
-            if role.is_some_and(|role| role.kind != RoleKind::Replica) {
+            if role.as_ref().is_some_and(|role| role.kind != RoleKind::Replica) {
                 return Ok(false);
             }
             let snapshots = self.volume.disks.snapshots(file.id).await?;
-            if !snapshots.iter().any(|snapshot| is_wanted_snapshot(&snapshot.name)) {
+            let mut names = snapshots.iter().map(|each| String::from_utf8_lossy(&each.name));
+            if !names.any(|name| role.is_some() || is_wanted(&name)) {
                 return Ok(false);
             }
             // That the disk is in use is the more urgent answer.

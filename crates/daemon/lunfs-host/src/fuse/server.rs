@@ -315,6 +315,13 @@ impl Server {
             // Pages cannot be dropped while the kernel waits for this (page_cache.rs).
             return self.volume.files.getattr(file).await.or_errno().map(|attr| self.attr(attr));
         }
+        // `rsync -a` and `install` give a disk the mode of its original.
+        if let Some(mode) = set.mode
+            && mode & OTHERS != 0
+            && self.volume.files.getattr(file).await.or_errno()?.is_disk
+        {
+            set.mode = Some(mode & !OTHERS);
+        }
         let has_size = set.size.is_some();
         if has_size {
             match handle {

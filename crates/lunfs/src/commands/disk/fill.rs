@@ -50,6 +50,9 @@ pub struct Fill {
     /// source answers, the disk is filled from it instead, and the command fails
     #[arg(long, conflicts_with_all = ["from", "full_speed", "no_wait", "json"])]
     give_up: bool,
+    /// With --give-up: do not try the source first
+    #[arg(long, requires = "give_up")]
+    force: bool,
     #[command(flatten)]
     waiting: Waiting,
     /// Print JSON
@@ -81,6 +84,9 @@ pub fn advice(disk: &str) -> String {
 pub fn fill(options: &Fill) -> Result<ExitCode> {
     let disk = resolve::disk(&options.disk)?;
     if options.give_up {
+        if !options.force {
+            lost::ensure_lost(&disk)?;
+        }
         return give_up(&disk);
     }
     let mut source = None;

@@ -95,12 +95,14 @@ pub enum Piece {
 
 impl Fetched {
     /// Checks the answer for the offset `at`. Returns its bytes, and the end of the pieces that it
-    /// covers.
+    /// covers. `Invalid`: the source has changed.
     fn checked(self, at: u64, identity: u64, size: u64) -> Result<(Bytes, u64)> {
         let len = PIECE.min(size - at);
         match self.piece {
             _ if (self.identity, self.size) != (identity, size) => {
-                Err(Error::new(Kind::Io, "the source has changed, so its data is not used"))
+                let why = "the source has changed, so its data is not used; if it has the same \
+                           contents, name it with `lunfs disk fill --from`";
+                Err(Error::new(Kind::Invalid, why))
             }
             Piece::Data(bytes) if bytes.len() as u64 == len => Ok((bytes, at / PIECE + 1)),
             Piece::Zeroes(end) if end >= size => Ok((Bytes::new(), size.div_ceil(PIECE))),
@@ -137,6 +139,8 @@ pub struct SourceStatus {
     pub waited: Duration,
     /// Why the work does not advance.
     pub fault: Option<String>,
+    /// The source answers, but with another identity or size.
+    pub has_changed: bool,
 }
 
 /// The running fillers.

@@ -97,12 +97,13 @@ impl Server {
     }
 
     pub(in crate::control) fn sources_in_use(&self, shows_names: bool) -> Vec<InUse> {
-        let describe = |SourceStatus { disk, description, left, is_paused, waited, fault }| InUse {
-            path: self.path_of(disk, &description).filter(|_| shows_names),
-            left,
-            is_paused,
-            waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
-            fault: fault.map(|why| if shows_names { why } else { String::new() }),
+        let describe = |source: SourceStatus| InUse {
+            path: self.path_of(source.disk, &source.description).filter(|_| shows_names),
+            left: source.left,
+            is_paused: source.is_paused,
+            waited_ms: u64::try_from(source.waited.as_millis()).unwrap_or(u64::MAX),
+            fault: source.fault.map(|why| if shows_names { why } else { String::new() }),
+            has_changed: source.has_changed,
         };
         self.volume.disks.sources_in_use().into_iter().map(describe).collect()
     }
