@@ -298,7 +298,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     Scenario {
         name: "apparmor",
         about: "each kind of VM starts under libvirt while Debian's kernel enforces AppArmor",
-        plan: Plan::takes(10),
+        plan: Plan::takes(15),
         needs: &[Prerequisite::Root],
         run: package::apparmor::run,
     },

@@ -18,7 +18,7 @@ use roxmltree::Node;
 use super::xml::{Edit, Xml, child};
 
 /// Its file. Without the hook that creates it, libvirt starts the domain without the disk.
-const EMPTY: &str = "/run/lunfs-vhost/.empty";
+const EMPTY: &str = "/run/lunfs-vhost/.empty.img";
 /// The chipsets have devices of their own in the slots above.
 const SLOTS: std::ops::RangeInclusive<u32> = 2..=0x19;
 
