@@ -58,7 +58,8 @@ pub(super) struct FillerState {
     leads: Cell<bool>,
     is_paused: Cell<bool>,
     job: RefCell<Option<(Rc<Progress>, oneshot::Sender<bool>)>>,
-    fault: RefCell<Option<Error>>,
+    fault: RefCell<Option<String>>,
+    has_changed: Cell<bool>,
 }
 
 impl FillerState {
@@ -136,7 +137,7 @@ impl Disks {
     }
 
     fn note_fault(&self, disk: FileId, state: &FillerState, error: &Error) {
-        if state.fault.replace(Some(error.clone())).is_none_or(|last| last.what != error.what) {
+        if state.fault.replace(Some(error.what.clone())).as_ref() != Some(&error.what) {
             tracing::warn!(event = "source", disk = %disk.addr, %error, "absent data is delayed");
         }
     }
@@ -148,15 +149,14 @@ impl Disks {
         let is_slow = plan.in_flight.values().any(|began| now.since(*began) > FETCH_SLOW);
         let slow = is_slow.then(|| "the source does not answer".into());
         let left = |base: Base| base.size.saturating_sub(plan.resolved.count() * PIECE);
-        let fault = state.fault.borrow().clone();
         SourceStatus {
             disk,
             description: state.description.borrow().clone(),
             left: base.filter(|_| state.leads.get()).map(left),
             is_paused: state.is_paused.get() && state.leads.get(),
             waited: waited.unwrap_or_default(),
-            has_changed: fault.as_ref().is_some_and(|fault| fault.kind == Kind::Invalid),
-            fault: fault.map(|fault| fault.what).or(slow),
+            fault: state.fault.borrow().clone().or(slow),
+            has_changed: state.has_changed.get(),
         }
     }
 
@@ -420,6 +420,10 @@ impl Filler<'_> {
     }
 
     fn take(&self, piece: u64, answer: Result<Fetched>) {
+        let known = (self.record.identity, self.base.size);
+        self.state
+            .has_changed
+            .set(answer.as_ref().is_ok_and(|got| (got.identity, got.size) != known));
         let (bytes, end) = match answer
             .and_then(|it| it.checked(piece * PIECE, self.record.identity, self.base.size))
         {

@@ -95,14 +95,12 @@ pub enum Piece {
 
 impl Fetched {
     /// Checks the answer for the offset `at`. Returns its bytes, and the end of the pieces that it
-    /// covers. `Invalid`: the source has changed.
+    /// covers.
     fn checked(self, at: u64, identity: u64, size: u64) -> Result<(Bytes, u64)> {
         let len = PIECE.min(size - at);
         match self.piece {
             _ if (self.identity, self.size) != (identity, size) => {
-                let why = "the source has changed, so its data is not used; if it has the same \
-                           contents, name it with `lunfs disk fill --from`";
-                Err(Error::new(Kind::Invalid, why))
+                Err(Error::new(Kind::Io, "the source has changed, so its data is not used"))
             }
             Piece::Data(bytes) if bytes.len() as u64 == len => Ok((bytes, at / PIECE + 1)),
             Piece::Zeroes(end) if end >= size => Ok((Bytes::new(), size.div_ceil(PIECE))),
@@ -139,7 +137,7 @@ pub struct SourceStatus {
     pub waited: Duration,
     /// Why the work does not advance.
     pub fault: Option<String>,
-    /// The source answers, but with another identity or size.
+    /// The last answer of the source had another identity or size.
     pub has_changed: bool,
 }
 
