@@ -108,14 +108,13 @@ fn a_failover_guesses_neither_a_missing_disk_nor_one_of_two_candidates() {
     let sites = Sites::new(&site);
     let _other = sites.volume("other");
     sites.ok(&format!("{VM}; disk a/f; domain vm a/vm/d a/f; sync --domain vm"));
-    sites.refused("rm far/f; far lunfs vm failover vm", "lacks the replica");
+    sites.refused("lunfs rm far/f; far lunfs vm failover vm", "lacks the replica");
     sites.refused("far lunfs vm failover vm --point 7", "no recovery point 7");
     sites.ok("lunfs replicate --domain vm --to far:$PWD/other");
     sites.refused("far lunfs vm failover vm", "--from");
-    sites.ok(
-        "rm other/f other/vm/d; disk a/g; domain vm a/g; sed -i 's/<uuid>[0-9]*/<uuid>2/' near*/*
-        sync --domain vm",
-    );
+    sites.ok("lunfs rm other/f; lunfs rm other/vm/d
+        disk a/g; domain vm a/g; sed -i 's/<uuid>[0-9]*/<uuid>2/' near*/*
+        sync --domain vm");
     sites.refused("far lunfs vm failover --all", "give the UUID");
     sites.ok("far lunfs vm failover $(echo vm | cksum | cut -c-8) --point 1; cmp a/vm/e far/vm/e");
     sites.refused("far lunfs vm failover 2", "another domain");

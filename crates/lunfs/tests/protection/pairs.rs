@@ -22,7 +22,7 @@ fn a_copy_of_the_volume_feeds_no_replica_of_the_original_unless_it_replaces_that
     sites.refused("lunfs disk move copy/d a; sync a/d", "a copy of that volume");
     sites.ok("put v/d 1 1; sync v/d; mkdir far/own; lunfs replicate a/d --to far:$PWD/far/own");
 
-    sites.ok("rm far/own/d; sync a/d --new-source | grep ' 4 KiB sent'; sync a/d");
+    sites.ok("lunfs rm far/own/d; sync a/d --new-source | grep ' 4 KiB sent'; sync a/d");
     sites.refused("sync v/d", "follows another disk");
     sites.ok("lunfs disk promote far/d; cmp a/d far/d");
 }

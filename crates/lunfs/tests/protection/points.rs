@@ -99,7 +99,7 @@ fn a_replica_that_cannot_start_is_not_good_and_a_medium_never_prevents_that() {
 fn a_full_site_recovers_with_a_lower_keep_and_zeroes_need_no_space() {
     let site = Site::new("full");
     let sites = Sites::new(&site);
-    let rewrite = "head -c 24M /dev/urandom 1<>a/d";
+    let rewrite = "dd if=/dev/urandom of=a/d bs=1M count=24 conv=notrunc";
     sites.ok(&format!(
         "lunfs disk create a/d --size 24M; for n in 1 2 3; do {rewrite}; sync a/d; done
         fallocate -l $(($(stat -f -c '%a * %S' far) - (25 << 20))) far/ballast; {rewrite}"
