@@ -953,7 +953,7 @@ my sub preallocate {
     my ($path, $bytes, $allocation) = @_;
     my $new = view_prefix($path) . 'allocating';
     my (undef, $error) =
-        run('lunfs', 'disk', 'create', $new, '--size', $bytes, '--format', $allocation);
+        run('lunfs', 'disk', 'create', $new, '--size', $bytes, '--provision', $allocation);
     if ($error) {
         unlink($path) && rmdir(dirname($path));
         die $error;
@@ -1211,7 +1211,7 @@ my sub attach_tpm {
     my $file = $disk // $class->filesystem_path($scfg, $volname);
     end_export(name_of($scfg, $volname), $file);
     # The plugin of 0.4.0 has shared it.
-    lunfs_when_unused('disk', 'share', '--off', $disk) if $disk && occasion() eq 'start';
+    lunfs_when_unused('disk', 'share', '--undo', $disk) if $disk && occasion() eq 'start';
     my $is_new = occasion() ne 'incoming' && is_blank_tpm($file);
     # A loop device does not grow.
     truncate($file, $TPM_BYTES) if ($is_new || $disk) && (-s $file || 0) < $TPM_BYTES;
@@ -1219,8 +1219,6 @@ my sub attach_tpm {
     my $attached = attach($class, $scfg, $volname, 'tpm', $is_new ? '--loop' : ());
     return untainted_device($attached->{device}) if $attached->{device};
     return $attached->{path} if !$disk || $attached->{path} ne $file;
-    # A daemon of 0.4.0 cannot take it from the source of a migration.
-    lunfs_when_unused('disk', 'share', $disk) if !$attached->{announced};
     return untainted_device(run_or_die('losetup', '--find', '--show', $disk));
 }
 

@@ -203,7 +203,11 @@ impl Tree {
         if templates.join("triggers").exists() {
             self.copy(&templates.join("triggers"), "DEBIAN/triggers")?;
         }
-        for script in ["postinst", "prerm", "postrm"] {
+        for script in ["preinst", "postinst", "prerm", "postrm"] {
+            // The last release is packed from its own templates.
+            if !templates.join(script).exists() {
+                continue;
+            }
             let name = format!("DEBIAN/{script}");
             self.copy(&templates.join(script), &name)?;
             fs::set_permissions(self.0.join(name), Permissions::from_mode(0o755))?;

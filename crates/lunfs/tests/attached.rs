@@ -119,8 +119,7 @@ fn the_old_program_takes_over_if_the_new_one_cannot_mount() {
     ok(&fixture, "mkdir a; cp \"$0\" installed; ./installed mount volume.img a --log log");
     ok(&fixture, "lunfs disk create a/d --size 1M");
     let vm = attach(&fixture, "a/d --vm start");
-    // The first fails its checks, and the second knows none. The third passes them, but starts its
-    // daemon with an unknown option.
+    // The first fails its checks. The second passes them, but gives its daemon an unknown option.
     let failing = format!("exec '{}' \"$@\"", fixture.0.join("broken").display());
     let mut bytes = std::fs::read(program()).unwrap();
     let at = bytes.windows(7).position(|it| it == b"--file=").unwrap();
@@ -128,7 +127,7 @@ fn the_old_program_takes_over_if_the_new_one_cannot_mount() {
     std::fs::write(fixture.0.join("bytes"), bytes).unwrap();
     ok(&fixture, "install bytes broken");
     let [kept, back] = ["the old daemon keeps running", "the old one has taken over"];
-    for (new, outcome) in [("exit 1", kept), ("exit 2", back), (&failing, back)] {
+    for (new, outcome) in [("exit 1", kept), (&failing, back)] {
         std::fs::write(fixture.0.join("script"), format!("#!/bin/sh\n{new}\n")).unwrap();
         ok(&fixture, "install script new; mv new installed");
         refused(&fixture, "lunfs restart a", outcome);

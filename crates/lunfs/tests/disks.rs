@@ -315,7 +315,8 @@ fn allocation_follows_the_provisioning_mode() {
     assert_eq!(allocated("thin"), (0, false));
     assert_eq!(allocated("lazy"), (16, false));
     assert_eq!(allocated("eager"), (16, true));
-    let message = fixture.refused(&["disk", "create", "a/d", "--size", "1G", "--format", "lazy"]);
+    let message =
+        fixture.refused(&["disk", "create", "a/d", "--size", "1G", "--provision", "thick"]);
     assert!(
         message.contains("it needs 1 GiB") && message.contains("nothing was done"),
         "{message}"

@@ -136,7 +136,7 @@ fn locked_file_is_not_exported() {
     let export = ["export", "nbd", "a/vm.raw", "--socket", "vm.sock"];
     let message = fixture.refused(&export);
     assert!(message.contains(&format!("locked by process {}", std::process::id())), "{message}");
-    let message = fixture.refused(&["disk", "adopt", "a/vm.raw"]);
+    let message = fixture.refused(&["disk", "convert", "a/vm.raw"]);
     assert!(message.contains(&format!("process {}", std::process::id())), "{message}");
     drop(file);
     run_ok(&fixture, &export);
@@ -151,7 +151,7 @@ fn non_raw_image_needs_an_explicit_format() {
     image(&a, "vm.vhd").write_all_at(&vhd_footer(), MIB - 512).expect("a write");
     for (path, format) in [("a/vm.qcow2", "a qcow2 image"), ("a/vm.vhd", "a VHD image")] {
         let export = ["export", "nbd", path, "--socket", "vm.sock"];
-        for command in [&export[..], &["disk", "adopt", path]] {
+        for command in [&export[..], &["disk", "convert", path]] {
             let message = fixture.refused(command);
             let is_explained = message.contains(&format!("it is {format}"));
             assert!(is_explained && message.contains("nothing was done"), "{message}");
@@ -245,7 +245,7 @@ fn disks_of_different_volumes_have_different_serials() {
     drop(guest);
     run_ok(&one, &["unexport", "a/disk"]);
     run_ok(&one, &["snapshot", "rollback", "a/disk@s"]);
-    run_ok(&one, &["disk", "adopt", "a/file"]);
+    run_ok(&one, &["disk", "convert", "a/file"]);
     let _b = one.mount("b");
     assert_eq!([serial(&one, "b/disk"), serial(&one, "b/file")], [&*seen[0], &seen[2]]);
 
@@ -269,7 +269,7 @@ fn snapshot_has_its_own_serial_and_duplicates_are_reported() {
     let fixture = Fixture::new("serial-copy");
     let a = fixture.mount("a");
     drop(image(&a, "vm.raw"));
-    run_ok(&fixture, &["disk", "adopt", "a/vm.raw"]);
+    run_ok(&fixture, &["disk", "convert", "a/vm.raw"]);
     run_ok(&fixture, &["snapshot", "create", "a/vm.raw@s"]);
     let export = |path: &str, socket: &str| {
         json(&fixture, &["export", "nbd", path, "--read-only", "--socket", socket])
@@ -313,7 +313,7 @@ fn disks_made_after_resignature_differ_from_those_of_the_original() {
         let at = |name: &str| format!("{host}/{name}");
         run_ok(&fixture, &["disk", "create", &at("new"), "--size", "1M"]);
         run_ok(&fixture, &["clone", &at("old"), &at("clone")]);
-        run_ok(&fixture, &["disk", "adopt", &at("file")]);
+        run_ok(&fixture, &["disk", "convert", &at("file")]);
         fs::write(fixture.0.join(at("plain")), [0; 512]).expect("a file");
         seen.extend(["new", "clone", "file", "plain"].map(|name| serial(&fixture, &at(name))));
         run_ok(&fixture, &["snapshot", "create", &at("new@s")]);

@@ -74,7 +74,9 @@ fn crash(fixture: &Fixture, mut host: Host) {
 }
 
 fn wait_until_unused(fixture: &Fixture, host: &str) {
-    wait_until("the close", || json(fixture, &["exports", host])["exports"][0]["clients"] == 0);
+    wait_until("the close", || {
+        json(fixture, &["export", "list", host])["exports"][0]["clients"] == 0
+    });
 }
 
 /// Each open resolved the disk's name, so the paused destination of a migration waited for
@@ -167,7 +169,7 @@ fn it_covers_no_file_and_may_be_repeated() {
 
     let flags = rustix::mount::UnmountFlags::DETACH;
     rustix::mount::unmount(fixture.0.join("a.raw"), flags).unwrap();
-    wait_until("umount ends it", || json(&fixture, &["exports"])["exports"][0].is_null());
+    wait_until("umount ends it", || json(&fixture, &["export", "list"])["exports"][0].is_null());
     fixture.unmount(a);
 }
 
@@ -280,7 +282,9 @@ fn replace_keeper(fixture: &Fixture) {
     let old = keeper().expect("a keeper runs");
     kill_process(old, Signal::KILL).expect("it runs");
     wait_until("another keeper", || keeper().is_some_and(|new| new != old));
-    wait_until("its link", || json(fixture, &["exports", "a"])["exports"][0]["state"] == "ok");
+    wait_until("its link", || {
+        json(fixture, &["export", "list", "a"])["exports"][0]["state"] == "ok"
+    });
 }
 
 #[test_needs(fuse, qemu, linux_6_9)]

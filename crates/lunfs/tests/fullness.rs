@@ -28,7 +28,7 @@ fn low_space_is_reported() {
     let [total, available] = keys.map(|key| info[key].as_u64().expect("a number"));
     let size = (available - total * 6 / 100) * BLOCK / MIB;
     let size = format!("{size}M");
-    run_ok(&fixture, &["disk", "create", "a/fat", "--size", &size, "--format", "lazy"]);
+    run_ok(&fixture, &["disk", "create", "a/fat", "--size", &size, "--provision", "thick"]);
     wait_until("a warning", || !space_events(&fixture).is_empty());
     assert_eq!(json(&fixture, &["info", "a"])["fullness"], "low");
     let shown = run_ok(&fixture, &["info", "a"]);

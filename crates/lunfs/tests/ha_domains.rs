@@ -347,7 +347,7 @@ fn a_volume_of_a_pool_is_its_file_and_needs_the_same_pool() {
     let more = "<disk><source pool='p' volume='new'/><target dev='vdb'/></disk></devices>";
     fs::write(CONFIG, bed.xml("old", "").replace("</devices>", more)).unwrap();
     assert!(!bed.ok("lunfs ha add --volume a vm 2>&1").contains("no lunfs volume"));
-    bed.ok(&format!("lunfs ha show --volume b vm | cmp - {CONFIG}"));
+    bed.ok(&format!("lunfs ha info --volume b vm | cmp - {CONFIG}"));
     pool("/local");
     refused(&bed.fixture, "virsh start", "the pool p is not the directory");
 }
@@ -387,7 +387,7 @@ fn a_domain_needs_the_volume_to_which_its_disk_has_moved() {
     fs::write(CONFIG, bed.xml("d", "").replace("file='", "file='/run/lunfs-disks")).unwrap();
     bed.ok("virsh start; lunfs ha add --volume a vm; lunfs disk move a/d c");
     wait_until("its needs", || bed.ok("sed -n 2p b/.lunfs/ha/catalog").contains("/c\":"));
-    bed.ok("virsh destroy; virsh start; lunfs exports c | grep a/d; lunfs unmount --force c");
+    bed.ok("virsh destroy; virsh start; lunfs export list c | grep a/d; lunfs unmount --force c");
     wait_until("the report", || bed.cause() == "no_volume");
 }
 

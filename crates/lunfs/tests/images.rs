@@ -94,7 +94,7 @@ fn impossible_size_is_refused_before_unpacking() {
     for (options, why) in [
         (&["--size", "1000"][..], "whole sectors of 512 bytes"),
         (&["--size", "65P"], "a disk has at most 64 PiB"),
-        (&["--size", "1.1 GiB", "--format", "lazy"], "it needs 1.1 GiB"),
+        (&["--size", "1.1 GiB", "--provision", "thick"], "it needs 1.1 GiB"),
         (&["--size", "1Gi"], "truncated"),
     ] {
         let message = refused(&fixture, "cut.gz", options);

@@ -26,7 +26,7 @@ fn an_image_becomes_a_disk() {
         assert_eq!((&made["size"], &made["allocated"]), (&(8 * MIB).into(), &MIB.into()));
         assert!(read(&fixture, &disk) == raw, "{format}");
     }
-    let longer = ["--size", "16M", "--format", "lazy", "--from-format", "raw"];
+    let longer = ["--size", "16M", "--provision", "thick", "--from-format", "raw"];
     let arguments = [&["disk", "create", "a/longer", "--from", "image.raw"][..], &longer].concat();
     let made = json(&fixture, &arguments);
     assert_eq!(made["size"], 16 * MIB);

@@ -18,7 +18,7 @@ use crate::lines;
 
 const MIB: u64 = 1 << 20;
 /// Takes many minutes and writes little, so each test ends it long before it is complete.
-const ENDLESS: &str = "disk create a/d --size 7T --format lazy";
+const ENDLESS: &str = "disk create a/d --size 7T --provision thick";
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -89,7 +89,7 @@ fn free(fixture: &Fixture) -> u64 {
 }
 
 fn state(fixture: &Fixture, id: &str) -> Value {
-    json(fixture, &format!("job show {id}"))["state"].clone()
+    json(fixture, &format!("job info {id}"))["state"].clone()
 }
 
 fn unmount_and_check(fixture: &Fixture) {
@@ -114,7 +114,7 @@ fn a_job_without_waiting_has_an_id_a_result_and_a_log_event() {
         fixture.wait_for_log("a", |line| line.contains(r#""event":"job""#) && line.contains(&id));
     }
     assert_eq!(fs::read(fixture.0.join("a/eager")).unwrap(), vec![0; 5 << 20]);
-    assert!(fixture.refused(&words("job show 0123456789ab")).contains("no job 0123456789ab"));
+    assert!(fixture.refused(&words("job info 0123456789ab")).contains("no job 0123456789ab"));
     assert!(fixture.refused(&words("disk create a/lazy --size 1M --no-wait")).contains("exists"));
     unmount_and_check(&fixture);
 }
@@ -176,7 +176,7 @@ fn a_creation_that_runs_out_of_space_leaves_nothing() {
     };
     let id = control::call(&control::find_mount(&a.point).unwrap(), start).unwrap().id;
     assert!(fixture.refused(&["job", "wait", &id]).contains("the partial copy was deleted"));
-    assert_eq!(json(&fixture, &format!("job show {id}"))["error"], "no_space");
+    assert_eq!(json(&fixture, &format!("job info {id}"))["error"], "no_space");
     assert_eq!(names(&fixture), [""; 0]);
     wait_until("the space", || free(&fixture) + MIB > before);
     unmount_and_check(&fixture);
@@ -247,7 +247,7 @@ fn a_job_whose_daemon_died_is_lost_and_says_what_to_do() {
     if !names(&fixture).is_empty() {
         run_ok(&fixture, "disk delete a/d.partial");
     }
-    run_ok(&fixture, "disk create a/d --size 1M --format lazy");
+    run_ok(&fixture, "disk create a/d --size 1M --provision thick");
     unmount_and_check(&fixture);
 }
 
@@ -300,7 +300,7 @@ fn overwrite_and_delete_snapshot(fixture: &Fixture, byte: u8) {
 fn merges_are_jobs_on_request_and_in_the_background() {
     let fixture = Fixture::new("merge");
     let (_a, _b) = (fixture.mount("a"), fixture.mount("b"));
-    run_ok(&fixture, "disk create a/d --size 4M --format eager");
+    run_ok(&fixture, "disk create a/d --size 4M --provision eager");
     overwrite_and_delete_snapshot(&fixture, 1);
     let path = fixture.0.join("a/d");
     wait_until("a merge in the background", || {

@@ -44,7 +44,7 @@ fn a_changed_line_is_applied_or_named() {
         assert!(problems(&fixture, "a").contains(&"export_differs".into()), "{options}");
         drop(client);
         assert!(ok(&fixture, APPLY).contains("is exported") && ok(&fixture, APPLY).is_empty());
-        let export = &json(&fixture, &["exports", "a"])["exports"][0];
+        let export = &json(&fixture, &["export", "list", "a"])["exports"][0];
         assert_eq!(export.pointer(key).unwrap().to_string(), value);
         assert!(!problems(&fixture, "a").contains(&"export_differs".into()), "{options}");
     }

@@ -174,7 +174,7 @@ fn fail_at_each_step(test: &str, phase: usize, fault: impl Fn(&Fixture, [&str; 2
         assert!(ok(&fixture, usable).lines().count() <= 1, "step {step}");
         ok(&fixture, &format!("lunfs {line} # {step}"));
         writer.check_all();
-        assert_eq!(json(&fixture, &["exports", from])["exports"], serde_json::json!([]));
+        assert_eq!(json(&fixture, &["export", "list", from])["exports"], serde_json::json!([]));
     }
 }
 
@@ -287,7 +287,7 @@ fn a_guest_does_not_follow_a_disk_that_has_moved_while_its_daemon_was_dead() {
     drop((command.kill(), command.wait(), gate));
     mount_again(&fixture, "a");
     run(&fixture, "lunfs disk move a/d b/d");
-    assert_eq!(json(&fixture, &["exports", "b"])["exports"], serde_json::json!([]));
+    assert_eq!(json(&fixture, &["export", "list", "b"])["exports"], serde_json::json!([]));
     assert!(problems(&fixture, "a").contains(&"export_unserved".into()));
     qemu.kill();
 }

@@ -61,7 +61,6 @@ mod read_only;
 mod refusals;
 mod registration;
 mod rejoins;
-mod released_interface;
 mod released_schema;
 mod released_volumes;
 mod repairs;

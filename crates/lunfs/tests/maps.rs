@@ -170,14 +170,14 @@ fn a_plain_file_becomes_a_disk() {
     let bytes: Vec<u8> = (0..3 << 20).map(|at: u32| at.to_le_bytes()[1] | 1).collect();
     fs::write(fixture.0.join("a/old.raw"), &bytes).expect("a file");
     let file = open(&fixture, "a/old.raw");
-    let message = fixture.refused(&["disk", "adopt", "a/old.raw"]);
+    let message = fixture.refused(&["disk", "convert", "a/old.raw"]);
     assert!(
         message.contains("a process on this host uses") && message.contains("nothing was done"),
         "{message}"
     );
     drop(file);
     let elsewhere = open(&fixture, "b/old.raw");
-    let reply = json(&fixture, &["disk", "adopt", "a/old.raw"]);
+    let reply = json(&fixture, &["disk", "convert", "a/old.raw"]);
     assert_eq!(reply["size"], 3 * MIB);
     let stale = elsewhere.read_exact_at(&mut [0], 0).expect_err("it is another file now");
     assert_eq!(stale.raw_os_error(), Some(rustix::io::Errno::STALE.raw_os_error()));
@@ -190,7 +190,7 @@ fn a_plain_file_becomes_a_disk() {
     for (file, why) in
         [("a/odd", "whole sectors"), ("a/copy", "it is a disk already"), ("a/no", "cannot access")]
     {
-        let message = fixture.refused(&["disk", "adopt", file]);
+        let message = fixture.refused(&["disk", "convert", file]);
         assert!(message.contains(why), "{message}");
     }
 }

@@ -16,7 +16,7 @@ fn what_programs_create_in_a_marked_directory_is_a_disk() {
     ok(&fixture, "head -c 70001 /dev/urandom > f; cp f b/p/sub/copy; cmp f a/p/sub/copy");
     ok(&fixture, "qemu-img create -f raw a/p/raw 1G; qemu-img create -f qcow2 a/p/qcow2 1G");
     ok(&fixture, "lunfs snapshot create b/p/raw@s b/p/qcow2@s; lunfs clone a/p/qcow2@s a/clone");
-    ok(&fixture, "lunfs disk mark --off b/p; : > a/p/after");
+    ok(&fixture, "lunfs disk mark --undo b/p; : > a/p/after");
     assert!(ok(&fixture, "lunfs disk mark --show a/p/sub").contains("are disks"));
     let list = json(&fixture, &["disk", "list", "a/p"]);
     let paths = list["disks"].as_array().unwrap().iter().map(|it| it["path"].as_str().unwrap());

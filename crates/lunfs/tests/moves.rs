@@ -280,7 +280,8 @@ fn offloaded_zeroes_replace_what_the_device_held() {
     let _a = Mount::new(&fixture, source, "a");
     ok(
         &fixture,
-        "lunfs disk create a/d --size 9217K --format eager --offload; cmp -n 9217K a/d /dev/zero",
+        "lunfs disk create a/d --size 9217K --provision eager --offload
+        cmp -n 9217K a/d /dev/zero",
     );
     let runs = json(&fixture, &["disk", "map", "a/d"])["map"].take();
     assert!(runs.as_array().unwrap().iter().all(|run| run["data"] == true), "{runs}");

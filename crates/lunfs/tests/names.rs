@@ -107,18 +107,18 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     }
     assert!(all.run_ok("locks %mnt %mnt/%").contains("flock"));
     assert!(all.run_err("unmount %mnt").contains("the mount is busy"));
-    assert!(all.run_err("disk adopt %mnt/%").contains("nothing was done"));
+    assert!(all.run_err("disk convert %mnt/%").contains("nothing was done"));
     drop(user.stdin.take());
     user.wait().expect("it ends");
-    all.run_ok("disk adopt %mnt/%");
+    all.run_ok("disk convert %mnt/%");
 
     fs::create_dir(all.path("%mnt/dir%")).expect("a directory");
     all.run_ok("disk create --size 1M %mnt/dir%/a%");
-    all.run_ok("disk create --size 1M --format lazy %mnt/dir%/lazy%");
+    all.run_ok("disk create --size 1M --provision thick %mnt/dir%/lazy%");
     let job = all.json("job list %mnt")["jobs"][0].take();
     assert_eq!(bytes_of(&job, "path"), all.path("%mnt/dir%/lazy%").as_os_str().as_bytes());
     assert!(all.run_ok("job list %mnt").contains("\\xff"));
-    all.run_ok(&format!("job show {}", job["id"].as_str().expect("an ID")));
+    all.run_ok(&format!("job info {}", job["id"].as_str().expect("an ID")));
     all.run_ok("disk merge %mnt/dir%/a%");
     all.run_ok("disk resize %mnt/dir%/a% 2M");
     let disk = all.json("disk info %mnt/dir%/a%");
@@ -139,14 +139,14 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
     all.run_ok(&format!("clone %mnt/dir%/a%@{LABEL} %mnt/clone%"));
     all.run_ok(&format!("snapshot rollback %mnt/dir%/a%@{LABEL}"));
     all.run_ok("export nbd %mnt/dir%/a% --socket %.sock");
-    let exports = all.json("exports")["exports"].take();
+    let exports = all.json("export list")["exports"].take();
     let sockets = exports.as_array().expect("a list").iter().map(|it| bytes_of(it, "socket"));
     let socket = fs::canonicalize(all.path("%.sock")).expect("exists");
     assert!(sockets.into_iter().any(|it| OsStr::from_bytes(&it) == socket));
-    all.run_ok("exports %mnt");
+    all.run_ok("export list %mnt");
     all.run_ok("unexport %.sock");
     all.run_ok("export file %mnt/dir%/a% --at %.raw");
-    all.run_ok("exports %mnt");
+    all.run_ok("export list %mnt");
     all.run_ok("unexport %.raw");
     assert!(all.run_err("attach %mnt/dir%/a%").contains("not UTF-8"));
     all.run_err("detach %mnt/dir%/a%");
@@ -188,7 +188,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "locks %",
         "disk create --size 1M %",
         "disk create --size 1M %/%",
-        "disk adopt %",
+        "disk convert %",
         "disk list %",
         "disk info %",
         "disk map %",
@@ -196,7 +196,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "disk delete %",
         "disk merge %",
         "job list %",
-        "job show %",
+        "job info %",
         "snapshot create %@a",
         "snapshot create a@%",
         "snapshot list %",
@@ -207,7 +207,7 @@ fn untrusted_names_are_escaped_and_work_in_all_commands() {
         "export nbd % --socket %",
         "export file % --at %",
         "libvirt-xml %",
-        "exports %",
+        "export list %",
         "unexport %",
         "check %",
         "check --undo % %.img",

@@ -17,7 +17,7 @@ fn the_exit_code_is_that_of_the_work_unless_the_output_is_all() {
     // A full file, and a pipe whose reader has left.
     for redirection in ["exec 3>/dev/full", "mkfifo pipe; exec 4<>pipe 3>pipe 4<&-; rm pipe"] {
         for (command, code) in [
-            ("disk create a/d --size 1M --format lazy", 0),
+            ("disk create a/d --size 1M --provision thick", 0),
             ("disk provision a/d thin", 0),
             ("disk resize a/d +1M --json", 0),
             ("snapshot create a/d@1", 0),
@@ -31,7 +31,7 @@ fn the_exit_code_is_that_of_the_work_unless_the_output_is_all() {
             ("snapshot list a/d", 2),
             ("snapshot delete a/d@1 a/d@2", 0),
             ("export all --config conf", 0),
-            ("exports a", 2),
+            ("export list a", 2),
             ("status a", 0),
             ("unexport 1", 0),
             ("unexport 2", 0),

@@ -8,7 +8,7 @@ use crate::lines::{View, ok, refused, state};
 
 const CHANGES: [&str; 14] = [
     "disk create $dir/new --size 1M",
-    "disk create $dir/new --size 1M --format lazy",
+    "disk create $dir/new --size 1M --provision thick",
     "disk create $dir/new --from volume.img --from-format raw",
     "disk convert $dir/d",
     "disk resize $dir/d +1M",

@@ -75,7 +75,7 @@ fn request(fixture: &Fixture, options: &str, is_by_hand: bool) -> Host {
 }
 
 fn wait_until_served(fixture: &Fixture) {
-    wait_until("the mount", || fixture.lunfs(&["exports", "a"]).status.success());
+    wait_until("the mount", || fixture.lunfs(&["export", "list", "a"]).status.success());
 }
 
 fn read_slot(fixture: &Fixture, at: u64) -> [u8; 512] {
@@ -188,7 +188,7 @@ fn a_host_rejoins_and_only_the_guest_with_an_untouched_disk_resumes() {
     assert!(same.execute(READ, 0, b"", 4096) == Ok(vec![1; 4096]));
     same.execute(FLUSH, 0, b"", 0).unwrap();
     written.assert_refused(&socket("written"));
-    assert!(!ok(&fixture, "lunfs exports a").contains("replaced"));
+    assert!(!ok(&fixture, "lunfs export list a").contains("replaced"));
     assert_eq!(ok(&fixture, "head -c 5 a/written"), "other");
     ok(&fixture, "findmnt a | grep nosuid");
 }

@@ -10,12 +10,9 @@ const RELEASED: &str = include_str!("released_0.7.0.txt");
 /// Other names of commands in 0.7.0.
 const ALIASES: &[(&str, &str)] = &[
     ("umount", "unmount"),
-    ("disk adopt", "disk convert"),
     ("disk ls", "disk list"),
-    ("disk status", "disk info"),
     ("disk rm", "disk delete"),
     ("snapshot ls", "snapshot list"),
-    ("snapshot status", "snapshot list"),
     ("snapshot rm", "snapshot delete"),
     ("hooks ls", "hooks list"),
     ("disk cp", "disk copy"),
@@ -25,12 +22,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("ha list", "ha status"),
     ("backup ls", "backup list"),
     ("job ls", "job list"),
-    ("backup forget", "backup prune"),
-    ("disk show", "disk info"),
     ("export ls", "export list"),
-    ("ha delete", "ha remove"),
-    ("ha show", "ha info"),
-    ("ha rule delete", "ha rule remove"),
     ("ha rule ls", "ha rule list"),
     ("ha rule rm", "ha rule remove"),
     ("pool ls", "pool list"),
@@ -92,7 +84,7 @@ fn released_keys_and_exit_codes_are_kept() {
 }
 
 /// Whether a command takes an option, even one that its help no longer shows. It does not run.
-pub fn has_option(command: &str, option: &str) -> bool {
+fn has_option(command: &str, option: &str) -> bool {
     let mut lunfs = Command::new(env!("CARGO_BIN_EXE_lunfs"));
     let output =
         lunfs.args(command.split(' ').filter(|it| *it != option)).args([option, "--help"]).output();

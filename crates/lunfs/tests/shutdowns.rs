@@ -65,7 +65,7 @@ fn a_volume_without_a_lease_is_given_up_with_its_guests_and_a_sound_one_keeps_it
     ok(&fixture, "lunfs format --size 600M other.img; mkdir a");
     let mount = ": >ready; lunfs mount --foreground --supervised other.img a >/dev/null 2>&1";
     let _parent = Process::start(&fixture, mount);
-    wait_until("the mount", || fixture.lunfs(&["exports", "a"]).status.success());
+    wait_until("the mount", || fixture.lunfs(&["export", "list", "a"]).status.success());
     let sound = fixture.mount("b");
     for disk in ["a/file.raw", "a/socket.raw", "b/file.raw"] {
         create_disk(&fixture, disk);

@@ -11,7 +11,7 @@ const COMMANDS: &str = "lunfs disk info $d; lunfs disk resize $d ' +1M'; lunfs d
     lunfs export nbd $d --socket $sockets/1; lunfs unexport $d
     lunfs export nbd $d@s --socket $sockets/1; lunfs unexport $d@s
     lunfs clone $d $dir/clone; lunfs disk delete $dir/clone; lunfs snapshot delete $d@s
-    lunfs disk create $dir/new --size 1M --format lazy; lunfs disk delete $dir/new";
+    lunfs disk create $dir/new --size 1M --provision thick; lunfs disk delete $dir/new";
 
 #[test_needs(fuse)]
 fn every_spelling_of_a_disk_leads_to_it() {
@@ -63,7 +63,7 @@ fn an_export_is_named_by_its_whole_mount_and_its_host() {
     ok(&fixture, "mkdir a/vms; lunfs disk create a/vms/d --size 1M");
     let _view = View::of(&fixture, "a/vms");
     ok(&fixture, "lunfs export nbd view/d --socket s");
-    assert!(ok(&fixture, "lunfs exports view").ends_with("/a/vms/d"));
+    assert!(ok(&fixture, "lunfs export list view").ends_with("/a/vms/d"));
     assert!(run(&fixture, "lunfs status view").status.success());
     refused(&fixture, "lunfs unexport b/vms/d", "run `lunfs unexport` on that host");
 }

@@ -174,7 +174,7 @@ const TRANSFERS: [&str; 6] = [
 #[test_needs(fuse)]
 fn every_transfer_keeps_a_disk_thick() {
     on_site("thick", |site| {
-        site.ok("repository; lunfs disk create a/d --size 8M --format lazy; put a/d 1");
+        site.ok("repository; lunfs disk create a/d --size 8M --provision thick; put a/d 1");
         site.ok("lunfs backup create a/d");
         for line in TRANSFERS {
             site.ok(line);
@@ -271,7 +271,7 @@ fn a_file_export_at_its_default_path_follows_a_move() {
 fn a_job_whose_result_cannot_be_saved_is_not_lost() {
     on_site("job", |site| {
         site.ok("mkdir -p /run/lunfs/jobs; mount -t tmpfs -o size=4k none /run/lunfs/jobs");
-        let id = site.ok("lunfs disk create a/d --size 1M --format lazy --no-wait");
+        let id = site.ok("lunfs disk create a/d --size 1M --provision thick --no-wait");
         site.ok(&format!("lunfs job wait {id}; lunfs job wait {id}"));
     });
 }

@@ -327,7 +327,7 @@ fn guest_is_refused_if_another_host_writes_during_a_restart() {
     mount.current_dir(&fixture.0).process_group(0).stdin(Stdio::null());
     let leader = mount.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
     let _a = Host::of(point, leader);
-    wait_until("it is mounted", || fixture.lunfs(&["exports", "a"]).status.success());
+    wait_until("it is mounted", || fixture.lunfs(&["export", "list", "a"]).status.success());
     create_disk(&fixture, "a/vm.raw");
     let socket = export(&fixture, "a/vm.raw", &[]);
     let mut guest = Guest::connect(&socket);

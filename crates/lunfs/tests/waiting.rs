@@ -288,7 +288,7 @@ fn reconnect_to_a_different_file_is_refused() {
             run_ok(&fixture, &["clone", "a/d@s", other]);
             fs::rename(a.point.join("restored"), a.point.join("d")).expect_err("a guest waits");
         } else {
-            run_ok(&fixture, &["disk", "adopt", path]);
+            run_ok(&fixture, &["disk", "convert", path]);
         }
         for more in [&[][..], &["--read-only"]] {
             guest.assert_refused(&export(&fixture, other, more));

@@ -162,7 +162,7 @@ fn a_guest_resumes_after_a_reader_has_locked_its_disk_during_a_restart() {
     mount.current_dir(&fixture.0).process_group(0).stdin(Stdio::null());
     let leader = mount.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
     let _a = Host::of(point, leader);
-    wait_until("it is mounted", || fixture.lunfs(&["exports", "a"]).status.success());
+    wait_until("it is mounted", || fixture.lunfs(&["export", "list", "a"]).status.success());
     create_disk(&fixture, "a/vm");
     let socket = export(&fixture, "vhost-user-blk", "a/vm", "vm.sock");
     let mut guest = Guest::connect(&socket);

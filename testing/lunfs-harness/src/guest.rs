@@ -425,9 +425,9 @@ pub fn bytes(len: usize) -> Vec<u8> {
     Vec::from_iter(1..=251).repeat(len.div_ceil(251))[..len].to_vec()
 }
 
-/// The output of `lunfs exports --json`.
+/// The output of `lunfs export list --json`.
 pub fn listed(fixture: &Fixture) -> String {
-    let output = fixture.lunfs(&["exports", "a", "--json"]);
+    let output = fixture.lunfs(&["export", "list", "a", "--json"]);
     assert!(output.status.success(), "{}", stderr_of(&output));
     String::from_utf8(output.stdout).expect("UTF-8")
 }

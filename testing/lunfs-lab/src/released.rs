@@ -16,13 +16,6 @@ pub struct Released {
     programs: &'static [&'static str],
 }
 
-/// The first release. It had no package.
-pub const FIRST: Released = Released { version: "0.1.0", commit: "3d66919", programs: &["lunfs"] };
-/// The last release whose daemon `lunfs restart` must flush first.
-pub const V0_4: Released = Released { version: "0.4.0", commit: "930858b7", programs: &["lunfs"] };
-/// The last release without the feature `anchors`, and without segments in its redo logs.
-pub const V0_5: Released =
-    Released { version: "0.5.0", commit: "9f6b5406", programs: &["lunfs", "lunfs-backup"] };
 /// The last release, whose hosts share a volume with today's.
 pub const LAST: Released =
     Released { version: "0.7.0", commit: "b604ede6", programs: &["lunfs", "lunfs-backup"] };

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_api::request;
-use lunfs_client::disk::{Disk, ensure_guarded};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
 use lunfs_mover::traits::{self, Scope};
 use lunfs_paths::{resolve, series};
@@ -96,9 +96,6 @@ pub fn in_place_of(old: &Stored, path: String) -> NewDisk<'_> {
 
 /// Clones a snapshot with the owner and the mode of its disk. A failure leaves no clone.
 pub fn clone_disk(disk: &Disk, snapshot: &str, clone: &Disk, accepts_damage: bool) -> Result<()> {
-    if !accepts_damage {
-        ensure_guarded(&disk.mount)?;
-    }
     let snapshot = Some(snapshot.into());
     let path = clone.path();
     disk.call(request::CloneDisk { source: disk.path(), snapshot, path, accepts_damage })?;

@@ -424,9 +424,7 @@ impl Restore<'_> {
         let partial = &new.partial();
         let may_skip = self.options.keep_going;
         let (node, role) = (&layout.node, self.role(stored, may_skip));
-        // A daemon of 0.4.0 does not say of what kind its error for a missing file is.
-        let history = if partial.exists()? { if_disk(partial.history())? } else { None };
-        let earlier = history.and_then(|history| history.role?.peer);
+        let earlier = if_disk(partial.history())?.and_then(|history| history.role?.peer);
         // A restore that may skip ranges neither is resumed nor resumes another.
         let was = |may_skip| earlier == self.role(stored, may_skip).peer;
         if was(true) || may_skip && was(false) {

@@ -14,17 +14,17 @@ use anyhow::{Context, Result};
 use lunfs_api::reply::DiskUsage;
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_api::source::Needed;
-use lunfs_api::transfer::{History, Role, RoleKind, Version};
+use lunfs_api::transfer::{History, Role, Version};
 use lunfs_api::{Call, ErrorKind};
 use lunfs_format::xattr::{ANY_FORMAT_XATTR, BOOT_XATTR, LINEAGE_XATTR, RAW_XATTR};
-use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation};
+use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode, hex};
 use lunfs_sys::trusted_path::PathHandle;
 use lunfs_sys::{HostError, Mount, random_bytes};
 use rustix::fs::{self, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
-use crate::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, refused_by, require};
+use crate::failure::{is_absent, is_no_disk, refused, require};
 use crate::{control, location};
 
 /// The longest attribute, and list of attributes.
@@ -43,23 +43,12 @@ pub struct Disk {
 
 /// Sends a request.
 pub fn call<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
-    control::call(mount, request).map_err(|error| explain(mount, error))
+    Ok(control::call(mount, request)?)
 }
 
 /// The identity of the volume of a mount.
 pub fn volume_of(mount: &Mount) -> Result<String> {
     Ok(call(mount, request::Lease { holds: None })?.volume)
-}
-
-/// Adds advice if the daemon does not know a request.
-fn explain(mount: &Mount, error: HostError) -> anyhow::Error {
-    if !error.is_reply(&ErrorKind::UnknownRequest) {
-        return error.into();
-    }
-    let point = encode(&mount.point);
-    let restart = lunfs_rules::advice!("lunfs restart {}", point);
-    let why = format!("the daemon of {point} is too old: run {restart}");
-    refused(ErrorKind::UnknownRequest, why)
 }
 
 /// The path of a disk below its mount point, and its figures unless it is damaged.
@@ -79,27 +68,6 @@ pub fn each_disk(mount: &Mount, visit: &mut dyn FnMut(Result<Listed>) -> Result<
         }
     }
     Ok(())
-}
-
-/// Fails if a volume has known damage, and its daemon is of 0.5.0, which refuses nothing for that.
-pub fn ensure_guarded(mount: &Mount) -> Result<()> {
-    let status = match location::call(mount, request::Watch { since: None }) {
-        // The request that follows gets a better answer.
-        Err(e) if is_too_old(&e) || failure_of(&e).kind == ErrorKind::Denied => return Ok(()),
-        status => status?,
-    };
-    if status.repaired_ms.is_none() && status.scrub.is_none_or(|all| all.damaged_ranges == 0) {
-        return Ok(());
-    }
-    // A daemon that knows the request answers that the root is no disk.
-    let (path, snapshot, origin) = Default::default();
-    match call(mount, request::Ancestors { path, snapshot, origin }) {
-        Err(error) if is_no_disk(&error) => Ok(()),
-        Err(error) if is_too_old(&error) => {
-            Err(refused(ErrorKind::Corrupt, format!("its volume has damage, and {error}")))
-        }
-        answer => answer.map(drop),
-    }
 }
 
 /// `prefix` and a random suffix.
@@ -289,69 +257,13 @@ impl Disk {
 
     /// Fails with the refusal that an operation would meet now.
     pub fn check(&self, operation: Operation) -> Result<()> {
-        match self.ask(operation) {
-            Err(too_old) if is_too_old(&too_old) => {
-                let needs_new = self.history()?.role.is_some() || self.source()?.is_some();
-                self.check_stored(operation)?;
-                if needs_new && operation == Operation::Move { Err(too_old) } else { Ok(()) }
-            }
-            answer => answer,
-        }
+        self.check_data(operation, None)
     }
 
-    /// Like [`Disk::check`], for an operation that only damage refuses.
+    /// Like [`Disk::check`], for its current state or a snapshot.
     pub fn check_data(&self, operation: Operation, snapshot: Option<&str>) -> Result<()> {
         let (operation, snapshot) = (operation.name().into(), snapshot.map(Into::into));
-        match self.call(request::Check { path: self.path(), operation, snapshot }) {
-            Err(too_old) if is_too_old(&too_old) => ensure_guarded(&self.mount),
-            answer => answer.map(drop),
-        }
-    }
-
-    fn ask(&self, operation: Operation) -> Result<()> {
-        let (path, operation) = (self.path(), operation.name().into());
-        self.call(request::Check { path, operation, snapshot: None }).map(drop)
-    }
-
-    /// Fails if its daemon is of 0.4.0, which runs on until the mount can be restarted. What that
-    /// version could do keeps working with it.
-    pub fn ensure_new_daemon(&self) -> Result<()> {
-        // A daemon that knows the request answers that the directory is no disk.
-        match self.sibling("").ask(Operation::Read) {
-            Err(error) if is_no_disk(&error) => Ok(()),
-            answer => answer,
-        }
-    }
-
-    /// Whether its daemon is later than 0.4.0.
-    pub fn has_new_daemon(&self) -> Result<bool> {
-        match self.ensure_new_daemon() {
-            Err(error) if is_too_old(&error) => Ok(false),
-            answer => answer.map(|()| true),
-        }
-    }
-
-    /// Decides by the part of the state that a daemon of 0.4.0 shows. It refuses for users itself.
-    fn check_stored(&self, operation: Operation) -> Result<()> {
-        let found = self.call(request::Disk { path: self.path(), space: false })?;
-        let role = found.role.map_or(Condition::Ordinary, |kind| match kind {
-            RoleKind::Replica => Condition::Replica,
-            RoleKind::Moved => Condition::Moved,
-            _ => Condition::Unfinished,
-        });
-        let all = [
-            (true, role),
-            (found.source_state.is_some(), Condition::Incomplete),
-            (found.thick == Some(true), Condition::Thick),
-            (found.writer.flatten().is_some(), Condition::WrittenHere),
-            (self.handle()?.metadata()?.nlink() > 1, Condition::HardLinks),
-        ];
-        let facts = all
-            .into_iter()
-            .filter_map(|(holds, condition)| holds.then_some(Fact { condition, user: None }));
-        DiskState { facts: facts.collect() }
-            .admit(operation)
-            .map_err(|fact| refused_by(fact, &self.shown()))
+        self.call(request::Check { path: self.path(), operation, snapshot }).map(drop)
     }
 
     /// The space of its volume.
@@ -365,7 +277,7 @@ impl Disk {
         if bytes <= space.f_bavail.saturating_mul(space.f_frsize) {
             return Ok(space);
         }
-        // An older daemon has only the figure that it has just given.
+        // The group may not ask, and keeps the figure that it has.
         drop(self.call(request::ConfirmSpace { bytes }));
         self.space()
     }

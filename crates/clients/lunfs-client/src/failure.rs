@@ -3,9 +3,8 @@
 //! A client makes an error from text only with [`refusal!`], [`refuse!`] or [`require!`], which
 //! need a kind. `Failed` is for work that has gone wrong, not for a request that is declined.
 //!
-//! Callers take some kinds for an answer: `NotFound`, `Busy`, `NoSpace`, `Corrupt` and
-//! `UnknownRequest`. So a function that cannot tell whether something is there, or in use, says
-//! `Failed`.
+//! Callers take some kinds for an answer: `NotFound`, `Busy`, `NoSpace` and `Corrupt`. So a
+//! function that cannot tell whether something is there, or in use, says `Failed`.
 
 use std::io;
 
@@ -90,11 +89,6 @@ pub fn refused_by(fact: &Fact, path: &str) -> anyhow::Error {
 pub fn with_advice(error: &anyhow::Error, advice: &str) -> anyhow::Error {
     let failure = failure_of(error);
     Refused(Failure { message: format!("{}. {advice}", failure.message), ..failure }).into()
-}
-
-/// Whether a daemon does not know a request.
-pub fn is_too_old(error: &anyhow::Error) -> bool {
-    failure_of(error).kind == ErrorKind::UnknownRequest
 }
 
 /// The kind and condition of the first cause that has one, with the whole message.

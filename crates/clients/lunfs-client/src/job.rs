@@ -19,7 +19,7 @@ use lunfs_terminal::progress::Progress;
 
 use crate::background::Directory;
 use crate::control::{self, SILENCE_TIMEOUT};
-use crate::failure::{CouldNotRun, is_reply, refusal, refuse, refused};
+use crate::failure::{CouldNotRun, is_reply, refuse, refused};
 use crate::long_waits::Stall;
 use crate::{location, runtime};
 
@@ -47,19 +47,6 @@ pub fn run(mount: &Mount, start: impl Call<Reply = Job>) -> Result<Job> {
 /// An error with the kind of a job that has not succeeded.
 pub fn failure(job: &Job, message: String) -> anyhow::Error {
     refused(job.error.clone().unwrap_or(ErrorKind::Failed), message)
-}
-
-/// Explains the failure to start a job on a daemon that has none.
-pub fn explain_if_too_old(mount: &Mount, error: anyhow::Error) -> anyhow::Error {
-    if !is_reply(&error, &ErrorKind::UnknownRequest) {
-        return error;
-    }
-    let point = location::shown(&mount.point);
-    refusal!(
-        UnknownRequest,
-        "the daemon of {point} is too old for this job; nothing was done. {restart} replaces it",
-        restart = advice!("lunfs restart {}", point)
-    )
 }
 
 /// Notes the first signal, and exits at a later one, as long as the result is kept.
@@ -131,7 +118,6 @@ pub fn find(id: &str) -> Result<Found> {
         match location::call(&mount, request::Job { id: id.into() }) {
             Ok(job) => return Ok(Found { job, runner: Runner::Daemon(mount) }),
             Err(e) if is_reply(&e, &ErrorKind::NotFound) => {}
-            Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {}
             Err(e) => failures.push(e),
         }
     }

@@ -59,7 +59,7 @@ pub fn look_up<T>(path: &Path, lookup: fn(&Path) -> lunfs_sys::Result<T>) -> Res
 
 /// The state of a mount, with the keys as the array lists them now.
 pub fn current_info(mount: &Mount) -> Result<Overview> {
-    // An older daemon does not know this request, and the group may not send it.
+    // The group may not send this request.
     match long_waits::show_during(mount, || control::call(mount, request::ForgetKeys)) {
         Err(e) if e.is_timeout() => Err(map_timeout(e)),
         _ => call(mount, request::Info),

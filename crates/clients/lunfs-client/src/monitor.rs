@@ -7,12 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use lunfs_api::reply::{self, Overview};
 use lunfs_api::request;
-use lunfs_api::watch::{Cursor, Export, Host, Space, Status};
-use lunfs_format::BLOCK;
+use lunfs_api::watch::{Cursor, Status};
 use lunfs_sys::run::rejoin::Rejoin;
-use lunfs_sys::{HostError, Mount, now_ms};
+use lunfs_sys::{HostError, Mount};
 use serde::Serialize;
 
 use crate::{control, fstab};
@@ -78,10 +76,7 @@ impl Target {
             Failure { state: "unmounted", why }
         };
         let mount = self.mount.as_ref().ok_or_else(unmounted)?;
-        let status = match control::poll(mount, request::Watch { since }, TIMEOUT) {
-            Err(e) if e.is_reply(&lunfs_api::ErrorKind::UnknownRequest) => of_older_daemon(mount),
-            reply => reply,
-        };
+        let status = control::poll(mount, request::Watch { since }, TIMEOUT);
         status.map_err(|error| match mount.is_mounted() {
             Ok(false) => unmounted(),
             _ => {
@@ -103,51 +98,5 @@ fn state_of(error: &HostError) -> &'static str {
             "dead"
         }
         _ => "unknown",
-    }
-}
-
-/// A daemon from before `Request::Watch` has no latencies, paths, waits, events or disks.
-fn of_older_daemon(mount: &Mount) -> lunfs_sys::Result<Status> {
-    let Overview { properties, fence, mount: state, .. } =
-        control::poll(mount, request::Info, TIMEOUT)?;
-    let hosts = control::poll(mount, request::Hosts, TIMEOUT)?;
-    let counters = control::poll(mount, request::Counters, TIMEOUT)?;
-    // The oldest daemons have no exports, and the other figures are of use without them.
-    let exports = control::poll(mount, request::Exports, TIMEOUT).unwrap_or_default();
-    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK as u64);
-    let space = state.blocks_total.zip(state.blocks_free).map(|(total, free)| Space {
-        total: bytes(total),
-        free: bytes(free),
-        available: bytes(state.blocks_available.unwrap_or(free)),
-        fullness: state.fullness.unwrap_or_default(),
-        freeing: None,
-        flush_logs: None,
-        lags_behind: Vec::new(),
-    });
-    Ok(Status {
-        label: properties.label,
-        name: state.name,
-        fence,
-        now_ms: now_ms(),
-        heartbeat_ms: properties.pulse_ms.into(),
-        space,
-        hosts: hosts.into_iter().map(watched).collect(),
-        counters,
-        exports: exports.into_iter().map(Export::from).collect(),
-        ..Status::default()
-    })
-}
-
-fn watched(host: reply::Host) -> Host {
-    let heartbeat = host.heartbeat.unwrap_or_default();
-    Host {
-        slot: host.slot,
-        incarnation: heartbeat.incarnation,
-        name: heartbeat.name,
-        state: host.state,
-        is_self: host.is_self == Some(true),
-        counter: heartbeat.counter,
-        silence_ms: host.monitored.and_then(|monitored| monitored.silence_ms),
-        ..Host::default()
     }
 }

@@ -191,7 +191,7 @@ impl<T: Stored> Records<T> {
 
     fn announce(&self) {
         if T::IS_CACHED {
-            // An older daemon has no entry on the board, and a dead one loses its slot.
+            // A dead daemon loses its slot, which other hosts notice too.
             drop(control::call(&self.mount, request::AnnounceRecords));
         }
     }

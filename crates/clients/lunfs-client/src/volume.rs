@@ -5,11 +5,11 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use lunfs_api::{Call, ErrorKind, request};
+use lunfs_api::Call;
 use lunfs_sys::Mount;
 
 use crate::control;
-use crate::failure::{is_reply, refuse, require};
+use crate::failure::require;
 use crate::location::{self, shown};
 
 /// The mount at this path, or of this source. A path on a mount does not stand for that mount, as
@@ -32,13 +32,5 @@ pub fn mount_of(path: &Path) -> Result<Option<Mount>> {
 pub fn change<C: Call>(mount: &Mount, request: C) -> Result<C::Reply> {
     let point = shown(&mount.point);
     require!(!mount.is_read_only(), ReadOnly, "{point} is mounted read-only; nothing was changed");
-    match location::call(mount, request) {
-        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => refuse!(
-            Unsupported,
-            "host {:?} on {point} runs an older version; nothing was changed. Run `lunfs restart` \
-             on every machine first",
-            location::call(mount, request::Info)?.mount.name
-        ),
-        reply => reply,
-    }
+    location::call(mount, request)
 }

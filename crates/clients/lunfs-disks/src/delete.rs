@@ -68,7 +68,7 @@ pub fn disk(name: &Path, Deletion { if_no_snapshots, is_forced }: Deletion) -> R
     Ok(deleted)
 }
 
-/// `None`: the disk is deleted without checks, since it is damaged or its daemon is too old.
+/// `None`: the disk is deleted without checks, since it is damaged.
 fn history_for_checks(
     name: &Path,
     reply: Result<History>,
@@ -80,7 +80,7 @@ fn history_for_checks(
     };
     match failure_of(&error).kind {
         _ if is_forced => Ok(None),
-        ErrorKind::Corrupt | ErrorKind::UnknownRequest => Ok(None),
+        ErrorKind::Corrupt => Ok(None),
         // The deletion would fail with the same message.
         ErrorKind::NotADisk | ErrorKind::NotFound | ErrorKind::Denied => Err(error),
         _ => Err(error.context(format!(
@@ -194,7 +194,6 @@ mod tests {
         let is_deleted =
             |error, is_forced| history_for_checks("d".as_ref(), Err(error), is_forced).is_ok();
         assert!(is_deleted(reply(ErrorKind::Corrupt), false));
-        assert!(is_deleted(reply(ErrorKind::UnknownRequest), false));
         assert!(!is_deleted(reply(ErrorKind::NotADisk), false));
         assert!(failures_to_look().into_iter().all(|error| !is_deleted(error, false)));
         assert!(failures_to_look().into_iter().all(|error| is_deleted(error, true)));

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use lunfs_api::{ErrorKind, request};
-use lunfs_client::failure::{is_reply, refuse};
+use lunfs_api::request;
+use lunfs_client::failure::refuse;
 use lunfs_client::location::{self, shown};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
@@ -66,10 +66,5 @@ pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
 
 /// `false`: the disk no longer has the size `from`, on which the decision rests.
 fn resize_from(mount: &Mount, path: &str, from: u64, size: u64) -> Result<bool> {
-    match location::call(mount, request::ResizeDiskFrom { path: path.into(), from, size }) {
-        Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {
-            location::call(mount, request::ResizeDisk { path: path.into(), size }).map(|_| true)
-        }
-        resized => Ok(resized?.is_some()),
-    }
+    Ok(location::call(mount, request::ResizeDiskFrom { path: path.into(), from, size })?.is_some())
 }

@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use lunfs_api::transfer::RoleKind;
 use lunfs_api::watchlist::{Change, Expectation, Routine, Subject, Watchlist};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_too_old, require};
+use lunfs_client::failure::require;
 use lunfs_client::watchlist::Store;
 use lunfs_client::{control, wait};
 use lunfs_mover::{points, promotion};
@@ -71,7 +71,7 @@ impl Expectations {
         }
     }
 
-    /// Reads the list of one volume, for what concerns that alone. A daemon of 0.5.0 has none.
+    /// Reads the list of one volume, for what concerns that alone.
     pub fn of_volume(mount: &Mount) -> Expectations {
         let mut own = Expectations::of(vec![mount.clone()]);
         own.lists.retain(|(store, _)| matches!(store, Store::Volume(_)));
@@ -86,7 +86,6 @@ impl Expectations {
             match store.read() {
                 Ok(list) if list.volume.is_some() && !volumes.insert(list.volume.clone()) => {}
                 Ok(list) => lists.push((store, list)),
-                Err(why) if is_too_old(&why) => {}
                 Err(why) => unreadable.push(why.context(format!("cannot ask {point}"))),
             }
         }
@@ -155,9 +154,8 @@ impl Expectations {
     fn list_of(&self, mount: Option<Mount>) -> Result<usize> {
         let volume = mount.and_then(|mount| Store::Volume(mount).read().ok()?.volume);
         let own = self.lists.iter().position(|(_, list)| volume.is_some() && list.volume == volume);
-        own.or((0..self.lists.len()).find(|index| self.is_of_machine(*index))).context(
-            "`lunfs status` will not expect this: its daemon is too old, or does not answer",
-        )
+        own.or((0..self.lists.len()).find(|index| self.is_of_machine(*index)))
+            .context("`lunfs status` will not expect this: its daemon does not answer")
     }
 
     /// Expects work from now on. `mount` finds the volume for a new expectation, and for one that
@@ -269,10 +267,7 @@ pub fn pass_on(left: &[PathBuf], pool: &Record) -> Result<()> {
     let Some(heir) = pool.members.first() else { return Ok(()) };
     for point in left {
         let Some(from) = mount_at(point)? else { continue };
-        let mut all = match from.read() {
-            Err(why) if is_too_old(&why) => continue,
-            list => list?.expected,
-        };
+        let mut all = from.read()?.expected;
         all.retain(|expected| expected.subject.kind != Routine::Scrub);
         if !all.is_empty() {
             let to = mount_at(decode(&heir.point).as_ref())?.context("no member is mounted")?;

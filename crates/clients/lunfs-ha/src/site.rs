@@ -156,16 +156,7 @@ impl Site {
 
     /// Sends a request to the current daemon.
     pub(crate) fn call<C: Call>(&self, request: C) -> Result<C::Reply> {
-        match control::poll(&mounted_at(&self.point)?, request, TIMEOUT) {
-            Err(error) if error.is_reply(&ErrorKind::UnknownRequest) => {
-                refuse!(
-                    UnknownRequest,
-                    "the daemon of {} is too old: run `lunfs restart`",
-                    self.point.display()
-                )
-            }
-            reply => Ok(reply?),
-        }
+        Ok(control::poll(&mounted_at(&self.point)?, request, TIMEOUT)?)
     }
 
     /// The current mount and its lease.

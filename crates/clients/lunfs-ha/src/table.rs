@@ -130,7 +130,7 @@ impl Definition {
              {force}; otherwise put that disk into the XML of {show}, define that, and run {add}",
             self.doubt.as_ref()?,
             force = advice!("lunfs ha start --force {}", name),
-            show = advice!("lunfs ha show {}", name),
+            show = advice!("lunfs ha info {}", name),
             add = advice!("lunfs ha add --redefine {}", name)
         ))
     }

@@ -1,7 +1,6 @@
 //! The problems of a volume's failed jobs and watched disks.
 
-use lunfs_api::ErrorKind;
-use lunfs_api::reply::{Job, JobKind, JobState};
+use lunfs_api::reply::JobKind;
 use lunfs_api::watchlist::{DiskCondition, Expectation, FailedJob, Routine, Watchlist};
 use lunfs_rules::advice;
 
@@ -10,9 +9,7 @@ use crate::problem::{Level, Problem};
 
 /// Examines the watchlist of the mount at `point`, except its expectations.
 pub fn examine(point: &str, facts: &Facts) -> Vec<Problem> {
-    let Some(list) = &facts.watchlist else {
-        return facts.watch.jobs.iter().filter_map(of_older_daemon).collect();
-    };
+    let Some(list) = &facts.watchlist else { return Vec::new() };
     let is_stalled_here =
         facts.watch.sources.iter().any(|source| source.fault.is_some() || source.is_paused);
     let is_reported = |job: &FailedJob| match job.kind {
@@ -37,20 +34,6 @@ fn is_part_of(job: &FailedJob, expected: &Expectation) -> bool {
         && expected.error.is_some()
         && expected.host == job.host
         && expected.last_attempt_ms <= job.started_ms
-}
-
-/// A recent job of a daemon of 0.5.0 that the volume has failed, or that has left half a disk.
-fn of_older_daemon(job: &Job) -> Option<Problem> {
-    let is_lost = job.state == JobState::Lost && !job.kind.resumes();
-    let has_failed =
-        matches!(job.error, Some(ErrorKind::NoSpace | ErrorKind::Corrupt | ErrorKind::Io));
-    (is_lost || has_failed).then(|| {
-        let advice = format!(
-            "{info} says what is left, and what to do",
-            info = advice!("lunfs job info {}", job.id)
-        );
-        Level::Warning.problem("job_failed", format!("{job} has ended as {}", job.state), advice)
-    })
 }
 
 fn shown(point: &str, path: Option<&String>) -> Option<String> {

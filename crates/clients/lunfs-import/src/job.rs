@@ -55,15 +55,13 @@ impl Import {
         let job = background::start_part(&self.mount, &|| {
             let (path, size, provisioning) = (self.target.path(), self.size, self.provisioning);
             location::call(&self.mount, request::StartImport { path, size, provisioning, pid: 0 })
-        });
-        let job = job.map_err(|e| job::explain_if_too_old(&self.mount, e))?;
+        })?;
         let mut reporter = Reporter {
             mount: &self.mount,
             job,
             answered: Instant::now(),
             display: Display::default(),
         };
-        // The disk stays open until the job knows the result: 0.4.0 takes a close for our death.
         let (mut disk, mut next) = (None, String::new());
         if let Some(inode) = reporter.wait_for_disk(signalled)? {
             let copied = open_partial(&self.target, inode)

@@ -49,7 +49,7 @@ impl Damage {
     }
 }
 
-/// Keeps a snapshot until it is dropped, unless the daemon is of 0.4.0.
+/// Keeps a snapshot until it is dropped.
 pub struct Hold(Option<UnixStream>);
 
 impl Hold {
@@ -62,21 +62,8 @@ impl Hold {
     ) -> Result<Hold> {
         let accepts_damage = damage == Damage::Accepted;
         let (path, snapshot) = (disk.path(), snapshot.to_owned());
-        let request = request::Hold {
-            path,
-            snapshot: snapshot.clone(),
-            scratch: scratch.clone(),
-            accepts_damage,
-        };
-        match control::call_and_stay(&disk.mount, request) {
-            Err(e) if e.is_reply(&ErrorKind::UnknownRequest) => {}
-            stream => return Ok(Hold(Some(stream?))),
-        }
-        if let Some(Scratch::Clone(path)) = scratch {
-            let (source, snapshot) = (disk.path(), Some(snapshot));
-            disk.call(request::CloneDisk { source, snapshot, path, accepts_damage })?;
-        }
-        Ok(Hold(None))
+        let request = request::Hold { path, snapshot, scratch, accepts_damage };
+        Ok(Hold(Some(control::call_and_stay(&disk.mount, request)?)))
     }
 
     /// Ends it as the death of this process would, and waits for that.
@@ -88,7 +75,7 @@ impl Hold {
 
     /// Fills a buffer of at most one piece from the snapshot.
     pub fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<()> {
-        let stream = self.0.as_mut().context("the daemon is too old")?;
+        let stream = self.0.as_mut().expect("only `discard` takes it");
         let mut head = [0; Answer::LEN];
         stream.write_all(&Ask { tag: bytes.len() as u64, at: Some(at) }.encode())?;
         stream.read_exact(&mut head).context("no data arrives; `lunfs status` says why")?;

@@ -175,7 +175,6 @@ fn ensure_same_lineage(target: &Target<'_>, lineage: &str) -> Result<()> {
 }
 
 fn change_lineage(target: &mut Target<'_>, lineage: &str) -> Result<()> {
-    target.disk.ensure_new_daemon()?;
     let history = target.disk.history()?;
     let current = current_of(&target.lineage, &history).map(|version| id_of(lineage, version));
     // `disk fill --give-up` changes the contents of snapshots, and with them only the lineage.

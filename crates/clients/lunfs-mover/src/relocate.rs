@@ -130,9 +130,6 @@ pub fn relocate(order: &MoveRequest<'_>, options: &Options) -> Result<Summary> {
         }
         checked => checked?,
     };
-    if history.role.is_some() || source.source()?.is_some() {
-        to.ensure_new_daemon()?;
-    }
     (order.begin)()?;
     let lineage = source.ensure_lineage()?;
     let partial = to.partial();

@@ -82,9 +82,7 @@ impl Room {
     /// The space on the volume of a disk, which need not exist yet.
     pub fn of(disk: &Disk) -> Result<Room> {
         let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
-        let may_split = features.iter().any(|feature| feature == "subextents");
-        // Users other than root may not ask. The larger unit only overestimates.
-        let splits = may_split && matches!(disk.has_new_daemon(), Ok(true));
+        let splits = features.iter().any(|feature| feature == "subextents");
         let blocks = if splits { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;
         Ok(Room { disk: disk.clone(), unit, promised: 0, budget: RwLock::default() })

@@ -6,8 +6,8 @@
 use anyhow::{Context, Result};
 use lunfs_api::transfer::{RoleKind, Version};
 use lunfs_api::{ErrorKind, request};
-use lunfs_client::disk::{Disk, ensure_guarded};
-use lunfs_client::failure::{failure_of, is_refused_by, is_reply, is_too_old, refused_by};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{failure_of, is_refused_by, is_reply, refused_by};
 use lunfs_rules::disk_state::{Condition, Fact};
 use lunfs_sys::HostError;
 
@@ -82,14 +82,10 @@ pub fn discard(disk: &Disk, is_unwanted: impl Fn(&Version) -> bool) -> Result<()
 }
 
 fn ask_daemon(disk: &Disk, Leaving { name, id }: Leaving<'_>, mode: Mode) -> Result<()> {
-    let guarded = || disk.call(request::DeleteSnapshot { path: disk.path(), name: name.into() });
-    if mode == Mode::Guarded {
-        ensure_guarded(&disk.mount)?;
-    }
     let path = disk.path();
     let name = name.into();
     match (mode, id) {
-        (Mode::Guarded, None) => guarded().map(drop),
+        (Mode::Guarded, None) => disk.call(request::DeleteSnapshot { path, name }).map(drop),
         (Mode::Guarded, Some(id)) => {
             match disk.call(request::DeleteSnapshotWithId { path, name, id: id.into() }) {
                 // Another command has deleted it meanwhile.
@@ -99,10 +95,7 @@ fn ask_daemon(disk: &Disk, Leaving { name, id }: Leaving<'_>, mode: Mode) -> Res
         }
         (Mode::Routine | Mode::Forced, id) => {
             assert!(id.is_none(), "this request would ignore the ID");
-            match disk.call(request::DiscardSnapshot { path, name }) {
-                Err(error) if is_too_old(&error) && mode == Mode::Routine => guarded().map(drop),
-                reply => reply.map(drop),
-            }
+            disk.call(request::DiscardSnapshot { path, name }).map(drop)
         }
     }
 }
@@ -133,8 +126,8 @@ fn pass_checksums_on(disk: &Disk, leaving: &[Leaving<'_>], mode: Mode) -> Result
 fn may_lose_checksums(error: &anyhow::Error) -> bool {
     let failure = failure_of(error);
     match failure.kind {
-        // A full volume must still be pruned, and so must one with an older daemon.
-        ErrorKind::NoSpace | ErrorKind::UnknownRequest => true,
+        // A full volume must still be pruned.
+        ErrorKind::NoSpace => true,
         // The daemon's socket is missing.
         ErrorKind::NotFound
             if error.downcast_ref().is_some_and(|cause: &HostError| !cause.is_refusal()) =>

@@ -247,13 +247,7 @@ impl<'a> Target<'a> {
 
     /// Replaces its role, durably, unless the job has lost its locks.
     pub(crate) fn set_role(&self, role: &Role) -> Result<()> {
-        match self.change(TargetChange::Role(Box::new(role.clone()))) {
-            // Only a daemon that is known to lack this change gets the role without the check.
-            Err(_) if matches!(self.disk.has_new_daemon(), Ok(false)) => {
-                self.disk.set_role(Some(role), None)
-            }
-            done => done,
-        }
+        self.change(TargetChange::Role(Box::new(role.clone())))
     }
 
     /// Unlocks the disk.

@@ -196,11 +196,8 @@ impl Side {
     pub fn ensure_movable(&self) -> Result<()> {
         self.ensure_unlocked("")?;
         let (path, operation) = (self.in_request(""), Operation::Start.name().into());
-        match call(&self.mount, request::Check { path, operation, snapshot: None }) {
-            // A daemon of 0.5.0 tells of writers only during the move.
-            Err(error) if is_reply(&error, &ErrorKind::NotADisk) => Ok(()),
-            checked => checked.map(drop).context(IN_USE),
-        }
+        call(&self.mount, request::Check { path, operation, snapshot: None }).context(IN_USE)?;
+        Ok(())
     }
 
     /// Only the start of a VM asks for the writers of a plain file on all hosts. Its announcement

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{if_found, is_too_old, refuse, require};
+use lunfs_client::failure::{if_found, refuse, require};
 use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_paths::series;
@@ -182,10 +182,7 @@ fn exported_at(socket: &str) -> Result<Option<PathBuf>> {
 }
 
 fn exported_by(mount: &Mount, socket: &str) -> Result<Option<PathBuf>> {
-    let exports = match call(mount, request::FindExports { key: socket.into() }) {
-        Err(why) if is_too_old(&why) => return Ok(None),
-        exports => exports?,
-    };
+    let exports = call(mount, request::FindExports { key: socket.into() })?;
     let found = exports.into_iter().find_map(|export| export.path.zip(export.settings));
     let Some((path, settings)) = found else { return Ok(None) };
     let file = mount.point.join(decode(&path));

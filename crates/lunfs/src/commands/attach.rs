@@ -80,7 +80,7 @@ record! {
         pub path: String,
         /// Why the export has failed; null otherwise.
         pub warning: Option<String>,
-        /// The daemon has taken the announcement of `--vm`, which one of 0.4.0 cannot.
+        /// `--vm` was given.
         pub announced: bool,
         /// The loop device; null without `--loop`, or without an export.
         pub device: Option<String>,
@@ -128,7 +128,7 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         LoopRequest { is_read_only: options.read_only, is_probed: options.format.is_none() };
     let request =
         AttachRequest { path: &options.path, content, occasion, exports: !options.no_export };
-    let Attached { path, warning, is_announced, device } = match options.has_loop {
+    let Attached { path, warning, device } = match options.has_loop {
         true => attach::loop_device::attach(&request, wanted)?,
         false => attach::attach(&request)?,
     };
@@ -137,19 +137,15 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
     let device_warning = device.as_ref().filter(|_| is_unprotected).map(|device| {
         format!(
             "{device} would not survive a crash of the daemon, prevents its restart, and stays \
-             until `lunfs detach`. Detach it, run `lunfs restart` if the daemon is older than this \
-             command, and attach it again"
+             until `lunfs detach`. Detach it, and attach it again"
         )
     });
     if options.json {
-        out::json(Output { path, warning, announced: is_announced, device, device_warning });
+        out::json(Output { path, warning, announced: occasion.is_some(), device, device_warning });
         return Ok(ExitCode::SUCCESS);
     }
     warning.iter().for_each(|why| errln!("{path} is attached through the mount: {why}"));
     device_warning.iter().for_each(|warning| errln!("{warning}"));
-    if occasion.is_some() && !is_announced {
-        errln!("the daemon is too old for --vm: run `lunfs restart`");
-    }
     outln!("{}", device.unwrap_or(path));
     Ok(ExitCode::SUCCESS)
 }

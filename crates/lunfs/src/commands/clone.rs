@@ -7,7 +7,6 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
-use lunfs_client::disk::ensure_guarded;
 use lunfs_client::failure::refuse;
 use lunfs_client::location;
 use lunfs_paths::resolve::{self, Resolved};
@@ -46,9 +45,6 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         );
     }
     let accepts_damage = options.force;
-    if !accepts_damage {
-        ensure_guarded(&from)?;
-    }
     let request = request::CloneDisk { source, snapshot: snapshot.clone(), path, accepts_damage };
     let mut reply = location::call(&mount, request)?;
     if options.json {

@@ -41,7 +41,6 @@ enum Command {
     /// Create a disk, empty or from an image
     Create(create::Create),
     /// Convert a plain file to a disk without copying it
-    #[command(alias = "adopt")]
     Convert(Convert),
     /// Copy a disk or snapshot to any volume, with its own blocks
     #[command(visible_alias = "cp")]
@@ -59,7 +58,6 @@ enum Command {
     #[command(visible_alias = "ls")]
     List(List),
     /// Show the size, space usage and snapshots of a disk
-    #[command(aliases = ["status", "show"])]
     Info(list::Describe),
     /// Show the layer and volume offset of each range of a disk
     Map(map::Options),

@@ -236,9 +236,8 @@ impl Single {
             },
         };
         let new = location::call(&mount, request)?;
-        match self {
-            Single::File { .. } => ensure_visible(&socket)?,
-            _ => access.ensure_applied(&socket)?,
+        if matches!(self, Single::File { .. }) {
+            ensure_visible(&socket)?;
         }
         if let Some(Some(warning)) = &new.warning {
             errln!("warning: {warning}");
@@ -319,10 +318,6 @@ fn find_on_all_mounts(serial: &str) -> Vec<exports::Served> {
 
 /// Other files that this server exports with the same serial. Unresponsive mounts are skipped.
 fn same_serial(new: &reply::Export) -> Vec<String> {
-    // An older daemon has no serials.
-    if new.serial.is_empty() {
-        return Vec::new();
-    }
     let all = find_on_all_mounts(&new.serial).into_iter();
     let is_twin = |other: &reply::Export| {
         // Ignore further exports of the same file. A copy of the volume differs in `storage`.

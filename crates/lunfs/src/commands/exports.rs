@@ -76,8 +76,7 @@ pub fn served_by(mount: &Mount) -> Result<Vec<Served>> {
 /// A mount's exports with this serial or socket, and perhaps others. They may lack their states.
 pub fn find(mount: &Mount, key: &str) -> Result<Vec<Served>> {
     match location::call(mount, request::FindExports { key: key.into() }) {
-        // An older daemon does not know this request, and the group may not send it. Any other
-        // error comes again from the second request.
+        // The group may not send this request. Any other error comes again from the second one.
         Err(error) if !error.is::<CouldNotRun>() => served_by(mount),
         found => Ok(with_mount_point(mount, found?)),
     }

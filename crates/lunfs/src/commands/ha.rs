@@ -43,7 +43,7 @@ enum Action {
     /// Put a libvirt domain or a command under HA, or change its settings
     Add(add::Options),
     /// Take a workload out of HA. A domain keeps running; a command must be stopped
-    #[command(visible_alias = "rm", alias = "delete")]
+    #[command(visible_alias = "rm")]
     Remove(Named),
     /// Start a workload on the best machine, also after it has failed
     Start {
@@ -69,7 +69,6 @@ enum Action {
         json: bool,
     },
     /// Print the stored XML of a domain, or the words of a command
-    #[command(alias = "show")]
     Info {
         /// Name of the workload
         #[arg(value_parser = table::name)]

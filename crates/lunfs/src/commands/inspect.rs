@@ -18,26 +18,6 @@ use lunfs_terminal::out::{self, fields, outln};
 
 use crate::source::reader::Reader;
 
-/// Identifiers of `lunfs-format` and their names in JSON.
-const RELEASED_NAMES: &[(&str, &str)] = &[
-    ("Deleted", "Void"),
-    ("Group", "Cluster"),
-    ("Heartbeat", "Pulse"),
-    ("Inode", "Descriptor"),
-    ("LockOwner", "Locker"),
-    ("Lvb", "Stamp"),
-    ("PublishFreeSpace", "ShowSpace"),
-    ("RecheckFiles", "LookAtRanges"),
-    ("Release", "LetGo"),
-    ("Transfer", "HandOver"),
-    ("group_blocks", "cluster_blocks"),
-    ("group_count", "cluster_count"),
-    ("groups_start", "clusters_start"),
-    ("heartbeat_ms", "pulse_ms"),
-    ("lock_owner", "locker"),
-    ("lvb", "stamp"),
-];
-
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {
@@ -137,9 +117,7 @@ fn slot(reader: &Reader, dump: &mut Dump, slot: SlotNo) -> Result<()> {
     if slot.0 >= geometry.slot_count {
         refuse!(Invalid, "the volume has {} slots, there is no slot {slot}", geometry.slot_count);
     }
-    // Scripts may select a structure by its title.
-    let name = if dump.json.is_some() { "pulse" } else { "heartbeat" };
-    dump.show(&format!("slot {slot}, {name}"), reader.heartbeat(slot)?);
+    dump.show(&format!("slot {slot}, heartbeat"), reader.heartbeat(slot)?);
     let volume = reader.superblock().volume;
     for entry in 0..lunfs_format::DOORBELLS {
         let bytes = reader.bytes(geometry.doorbell_offset(slot, entry), SECTOR)?;
@@ -213,7 +191,6 @@ impl Dump {
         };
         match &mut self.json {
             Some(all) => {
-                let debug = with_released_names(&debug);
                 let r#type = debug.split([' ', '(']).next().unwrap_or_default().into();
                 let decoded = Some(Decoded { r#type, fields: json::value(&debug) });
                 all.push(Row { title: title.into(), decoded, note: None });
@@ -230,47 +207,6 @@ impl Dump {
                 all.push(Row { title: title.into(), decoded: None, note: Some(note.into()) });
             }
             None => outln!("{title}: {note}"),
-        }
-    }
-}
-
-/// Applies [`RELEASED_NAMES`] to the identifiers in `Debug` output, but not within strings.
-fn with_released_names(debug: &str) -> String {
-    let is_delimiter = |c: char| !c.is_alphanumeric() && c != '_';
-    let (mut text, mut in_string, mut after_backslash) = (String::new(), false, false);
-    for token in debug.split_inclusive(is_delimiter) {
-        let (word, delimiter) = token.split_at(token.trim_end_matches(is_delimiter).len());
-        let released = RELEASED_NAMES.iter().find(|(name, _)| !in_string && *name == word);
-        text.push_str(released.map_or(word, |(_, released)| released));
-        text.push_str(delimiter);
-        let is_escaped = after_backslash && word.is_empty();
-        in_string ^= delimiter == "\"" && !is_escaped;
-        after_backslash = delimiter == "\\" && !is_escaped;
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use lunfs_format::{Heartbeat, Incarnation, Lvb};
-
-    use super::*;
-
-    #[test]
-    fn structures_keep_their_released_names() {
-        let heartbeat = Heartbeat::free(SlotNo(1), Incarnation(1), 1);
-        let text = with_released_names(&format!("{heartbeat:?} {:?}", Lvb::default()));
-        assert!(text.starts_with("Pulse {") && text.contains(" Stamp {"), "{text}");
-        assert!(text.contains("pulse_ms: ") && !text.contains("heartbeat"), "{text}");
-    }
-
-    #[test]
-    fn strings_and_longer_identifiers_are_unchanged() {
-        for label in ["Group", "a \" lvb", "Inode\\", "Lvb\n"] {
-            assert_eq!(
-                with_released_names(&format!("Group({label:?}, Groups, Deleted)")),
-                format!("Cluster({label:?}, Groups, Void)")
-            );
         }
     }
 }

@@ -8,9 +8,9 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use lunfs_api::reply::{Job, JobState};
 use lunfs_api::watchlist::Change;
-use lunfs_api::{ErrorKind, record, request};
+use lunfs_api::{record, request};
 use lunfs_client::background::{self, Saved};
-use lunfs_client::failure::{CouldNotRun, is_reply, require};
+use lunfs_client::failure::{CouldNotRun, require};
 use lunfs_client::{job, location};
 use lunfs_expected::Expectations;
 use lunfs_paths::resolve::{self, Mounts};
@@ -31,7 +31,7 @@ pub struct Options {
 impl Options {
     /// Whether the output is its only result.
     pub fn only_prints(&self) -> bool {
-        matches!(self.command, Command::List(_) | Command::Info(_) | Command::Show(_))
+        matches!(self.command, Command::List(_) | Command::Info(_))
     }
 }
 
@@ -42,9 +42,6 @@ enum Command {
     List(List),
     /// Show the progress or the result of a job
     Info(Named),
-    /// The same as `job info`
-    #[command(hide = true)]
-    Show(Named),
     /// Follow a job until it ends: exit code 0 if it has succeeded. A signal ends only this command
     Wait(Wait),
     /// Stop a job, and wait until it has cleaned up
@@ -102,7 +99,7 @@ record! {
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::List(options) => list(options),
-        Command::Info(options) | Command::Show(options) => show(options),
+        Command::Info(options) => show(options),
         Command::Wait(Wait { job: Named { id, json }, timeout }) => {
             let job = job::find(id)?.follow(|| false, *timeout)?;
             Ok(report(&job, &JobState::Done, *json))
@@ -157,8 +154,6 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
     for mount in mounts {
         match location::call(&mount, request::Jobs) {
             Ok(found) => jobs.extend(found),
-            // An older daemon has none.
-            Err(e) if is_reply(&e, &ErrorKind::UnknownRequest) => {}
             Err(e) if is_single && e.is::<CouldNotRun>() => return Err(e),
             // A dead or hung mount must hide neither its own jobs nor those of others.
             Err(e) => {

@@ -148,9 +148,6 @@ enum Command {
     Job(job::Options),
     /// Export a disk as a file, or over vhost-user-blk or NBD; list the exports
     Export(export::Options),
-    /// The same as `export list`
-    #[command(hide = true)]
-    Exports(exports::Options),
     /// Stop an export
     Unexport(unexport::Options),
     /// Prepare a file for a VM, and print the path to give it; for VM managers
@@ -235,7 +232,6 @@ impl Command {
             | Command::Locks(_)
             | Command::Ls(_)
             | Command::Diff(_)
-            | Command::Exports(_)
             | Command::Metrics(_)
             | Command::Ui(_)
             | Command::Inspect(_)
@@ -285,7 +281,6 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),
         Command::Export(options) => export::run(&options),
-        Command::Exports(options) => exports::run(&options),
         Command::Unexport(options) => unexport::run(&options),
         Command::Attach(options) => attach::attach(&options),
         Command::Detach(options) => attach::detach(&options),

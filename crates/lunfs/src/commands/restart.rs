@@ -1,7 +1,6 @@
 //! `lunfs restart`: replaces the daemon of a mount under running VMs, as after an upgrade.
 
 mod check;
-mod older;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,7 +10,7 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
 use lunfs_api::{record, request};
-use lunfs_client::failure::{CouldNotRun, is_too_old, refuse};
+use lunfs_client::failure::{CouldNotRun, refuse};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_ha::site::Site;
@@ -119,7 +118,6 @@ struct Left {
 
 /// Returns once the daemon has left, or `None` if it is current.
 fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
-    // A daemon that does not know the key is older than this command.
     let old = location::call(mount, request::Info)?.mount;
     if options.dir.is_none() && old.program_replaced == Some(false) {
         return Ok(None);
@@ -132,12 +130,7 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
              done"
         );
     }
-    if old.daemon_version.is_none() {
-        refuse!(
-            UnknownRequest,
-            "its daemon is too old to be restarted; nothing was done. Unmount and mount again"
-        );
-    }
+    version::ensure_replaceable(&old)?;
     check::ensure_successor_can_mount(mount)
         .context("cannot restart, so the old daemon keeps running")?;
     if !options.assume_idle
@@ -150,18 +143,11 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
              point meanwhile, add --assume-idle"
         );
     }
-    if old.daemon_version.as_deref().is_some_and(older::keeps_entries) {
-        older::empty_redo_logs(mount)?;
-    }
     // The daemon is invisible from another PID namespace. Without the offer, only the way back to
     // the old program is lost.
     let offer = Offer::of(old.pid).ok();
-    let jobs = match location::call(mount, request::Jobs) {
-        Err(error) if is_too_old(&error) => Vec::new(),
-        jobs => {
-            jobs.context("cannot list the jobs that must continue; its daemon keeps running")?
-        }
-    };
+    let jobs = location::call(mount, request::Jobs)
+        .context("cannot list the jobs that must continue; its daemon keeps running")?;
     let request = request::Restart { assume_reconnect: options.assume_reconnect };
     allow_restart(mount, true);
     let reply = location::call(mount, request).inspect_err(|_| allow_restart(mount, false));

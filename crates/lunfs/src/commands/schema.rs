@@ -383,9 +383,7 @@ mod tests {
             ("umount", "unmount "),
             ("disk ls", "disk list "),
             ("disk rm", "disk delete "),
-            ("disk status", "disk info "),
             ("snapshot ls", "snapshot list "),
-            ("snapshot status", "snapshot list "),
             ("snapshot rm", "snapshot delete "),
         ] {
             assert_eq!(canonical(&[alias.into()]).unwrap(), name);

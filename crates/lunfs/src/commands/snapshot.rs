@@ -34,7 +34,7 @@ enum Command {
     /// running, on any host
     Create(Several),
     /// List the snapshots of a disk, or of all disks in a directory and below it, oldest first
-    #[command(visible_alias = "ls", alias = "status")]
+    #[command(visible_alias = "ls")]
     List(List),
     /// Roll an unused disk back to a snapshot. Changes since then are lost; later snapshots remain,
     /// and the disk can be rolled to them too

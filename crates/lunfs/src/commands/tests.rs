@@ -180,19 +180,10 @@ fn every_command_has_examples_that_parse_and_call_it() {
     }
 }
 
+/// A worker of Proxmox VE that runs during the upgrade still has the plugin of 0.7.0.
 #[test]
-fn earlier_spellings_still_parse() {
-    for line in [
-        "job show 1",
-        "exports",
-        "ha show web",
-        "disk share d --off",
-        "disk mark d --off",
-        "disk create d --size 1M --format lazy",
-        "backup forget",
-        "backup create d --forget",
-        "backup archive d --idle 1w",
-    ] {
+fn the_spellings_of_the_last_plugin_parse() {
+    for line in ["disk share d --off", "disk create d --size 1M --format lazy"] {
         assert!(
             Arguments::try_parse_from(["lunfs"].into_iter().chain(line.split(' '))).is_ok(),
             "{line}"

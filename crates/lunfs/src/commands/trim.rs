@@ -7,7 +7,6 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
-use lunfs_client::job;
 use lunfs_client::location::{self, shown};
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::Mount;
@@ -54,8 +53,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn trim(mount: &Mount, Options { waiting, json, .. }: &Options) -> Result<()> {
-    let ended = waiting.run(mount, request::StartTrim, *json);
-    match ended.map_err(|e| job::explain_if_too_old(mount, e))? {
+    match waiting.run(mount, request::StartTrim, *json)? {
         Some(job) if *json => out::json(job),
         Some(job) => outln!("{}: {}", shown(&mount.point), job.result.unwrap_or_default()),
         None => {}

@@ -86,10 +86,8 @@ fn sources() -> Result<BTreeMap<PathBuf, Option<PathBuf>>> {
 pub fn has_lease(mount: &Mount) -> bool {
     match control::poll(mount, request::Lease { holds: None }, QUERY_TIMEOUT) {
         Ok(lease) => lease.left_ms > 0 && !lease.is_fenced,
-        // It has too many clients, or is too old for the request.
-        Err(error) => {
-            error.is_reply(&ErrorKind::Failed) || error.is_reply(&ErrorKind::UnknownRequest)
-        }
+        // It has too many clients.
+        Err(error) => error.is_reply(&ErrorKind::Failed),
     }
 }
 

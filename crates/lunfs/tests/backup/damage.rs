@@ -56,7 +56,7 @@ fn known_damage_shows_until_the_next_backup_of_any_machine_has_healed_it() {
     site.ok("unshare -m sh -c 'mount -t tmpfs none /var/lib/lunfs; lunfs backup create a/d'");
     site.ok(&format!("lunfs backup watch; same {id} a/d"));
     assert_eq!(site.codes(), "");
-    site.refused("LUNFS_KEEP='--keep-last 1' lunfs backup forget", "before any prune");
+    site.refused("LUNFS_KEEP='--keep-last 1' lunfs backup prune", "before any prune");
 }
 
 #[test_needs(fuse, restic)]
@@ -68,8 +68,8 @@ fn damage_neither_displaces_the_last_sound_backup_nor_hangs_the_next() {
     site.ok("put a/d 0 2048; lunfs backup create a/d; lunfs archive a/d --idle 0s");
     site.ok("spoil; rm $pack; restic rebuild-index");
     site.refused("timeout 100 lunfs backup create a/d", "its source is damaged");
-    site.refused(&format!("lunfs backup forget {id}"), "no backup has the name");
-    assert_eq!(site.ok("lunfs backup forget --dry-run"), "all backups stay");
+    site.refused(&format!("lunfs backup prune {id}"), "no backup has the name");
+    assert_eq!(site.ok("lunfs backup prune --dry-run"), "all backups stay");
 }
 
 /// `LUNFS_DAMAGES` selects the rounds, as in `0..200`.

@@ -77,12 +77,12 @@ fn retention_keeps_pins_and_the_last_backup_of_each_volume() {
         site.ok("lunfs disk create m/d --size 1M; put m/d 0 9; lunfs backup create m/d");
     }
     site.refused("lunfs backup restore m/d --to a/e", "several volumes");
-    site.refused("LUNFS_KEEP=latest lunfs backup create --forget a/d", "needs a policy");
+    site.refused("LUNFS_KEEP=latest lunfs backup create --prune a/d", "needs a policy");
     assert_eq!(site.codes(), "retention_failed");
     site.ok("echo \"LUNFS_KEEP='--keep-last 1'\" >>/etc/lunfs/backup.env");
     site.ok("lunfs backup mount --no-lock a/d a/old; cp a/d old; put a/d 0 1024");
-    site.ok("lunfs backup create --forget a/d | grep 'is removed'; timeout 100 cmp old a/old");
-    site.ok("lunfs backup forget; restic forget --host lunfs --keep-last 1");
+    site.ok("lunfs backup create --prune a/d | grep 'is removed'; timeout 100 cmp old a/old");
+    site.ok("lunfs backup prune; restic forget --host lunfs --keep-last 1");
     assert_eq!([site.ok("ls repo/snapshots | wc -l"), site.codes()], ["6", "pin_renewed"]);
     let _mount = Mount::new(&site.fixture, "one", "m");
     site.ok("lunfs backup restore m/d --to a/e; cmp m/d a/e; cmp idle a/i*");

@@ -78,7 +78,10 @@ fn query_as_member(fixture: &Fixture) {
     {
         fs::create_dir(host.point.join(dir)).unwrap();
         chmod(host.point.join(dir), mode);
-        run_ok(fixture, &words(&format!("disk create a/{dir}/{dir}.raw --size 1M --format lazy")));
+        run_ok(
+            fixture,
+            &words(&format!("disk create a/{dir}/{dir}.raw --size 1M --provision thick")),
+        );
         run_ok(fixture, &words(&format!("export nbd a/{dir}/{dir}.raw --socket {dir}")));
     }
     chown(host.point.join("team"), None, Some(TEAM)).unwrap();
@@ -98,7 +101,7 @@ fn query_as_member(fixture: &Fixture) {
     assert_eq!(as_user("--clear-groups", "status").status.code(), Some(3));
     // The mount point itself is out of reach now.
     chmod(DIR, 0o700);
-    let hidden = member_json("exports");
+    let hidden = member_json("export list");
     assert!(hidden["exports"].as_array().unwrap().iter().all(|it| it["path"].is_null()));
     assert_eq!(member_json("disk list")["disks"], json!([]));
 
@@ -127,7 +130,7 @@ fn queries_work_and_hide_the_identity(fixture: &Fixture) {
         "df",
         "info a",
         "hosts a",
-        "exports",
+        "export list",
         "locks a",
         "disk list a/open",
         "disk info a/open/open.raw",
@@ -153,7 +156,7 @@ fn names_follow_the_permissions() {
     };
     let visible = ["granted.raw", "open.raw", "team.raw"];
     assert_eq!(names(&member_json("disk list a")["disks"]), visible);
-    let exports = &member_json("exports")["exports"];
+    let exports = &member_json("export list")["exports"];
     assert_eq!(names(exports), visible);
     assert_eq!(exports.as_array().unwrap().len(), 6);
     let listed = as_member("disk list a");
@@ -164,7 +167,7 @@ fn names_follow_the_permissions() {
 
 fn changes_are_refused(fixture: &Fixture, host: &Host) {
     let state =
-        || ["disk list a", "exports"].map(|line| lunfs_harness::json(fixture, &words(line)));
+        || ["disk list a", "export list"].map(|line| lunfs_harness::json(fixture, &words(line)));
     let before = state();
     for line in ["disk delete a/open/open.raw", "unmount --force a", "fence b a", "locks a open"] {
         let output = as_member(line);

@@ -78,7 +78,7 @@ fn low_space_reaches_a_hook_while_another_one_hangs() {
         let [total, available] =
             ["blocks_total", "blocks_available_to_root"].map(|key| info[key].as_u64().unwrap());
         let mib = (available - total * 6 / 100) / 256;
-        run_ok(fixture, &words(&format!("disk create a/fat --size {mib}M --format lazy")));
+        run_ok(fixture, &words(&format!("disk create a/fat --size {mib}M --provision thick")));
         wait_until("both hooks", || !calls("good").is_empty() && !calls("hangs").is_empty());
         run_ok(fixture, &words("disk delete a/fat"));
         wait_until("the second event", || calls("good").len() == 2);

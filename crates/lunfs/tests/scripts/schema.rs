@@ -26,7 +26,6 @@ const NOT_SHOWN: &[(&str, &str, &str)] = &[
     ("export vhost-user-blk", "loop_device", "only a file export has one"),
     ("export all", "exports[].loop_device", "needs a loop device"),
     ("export list", "exports[].loop_device", "needs a loop device"),
-    ("exports", "exports[].loop_device", "needs a loop device"),
     ("detach", "remaining[].", "needs a loop device"),
     ("vm list", "vm_notes[]", "it reads the list first"),
     ("format", "unproven[]", "needs an array"),
@@ -284,8 +283,8 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
         "disk list --space a",
         "ls --space",
         "disk resize a/d +1M",
-        "disk share a/d --off",
-        "disk mark a --off",
+        "disk share a/d --undo",
+        "disk mark a --undo",
         "disk convert a/plain",
         "clone a/d@s a/c",
         "snapshot list a/d",
@@ -309,7 +308,7 @@ fn run_disk_commands(all: &mut Comparison<'_>) {
     let jobs = lunfs_harness::json(fixture, &["job", "list", "a"]);
     for job in jobs["jobs"].as_array().unwrap() {
         let id = job["id"].as_str().unwrap();
-        all.run(&[&format!("job show {id}"), &format!("job info {id}"), &format!("job wait {id}")]);
+        all.run(&[&format!("job info {id}"), &format!("job wait {id}")]);
         all.run_with_code(&format!("job cancel {id}"), 1);
     }
 }
@@ -494,7 +493,6 @@ fn run_export_commands(all: &mut Comparison<'_>) {
         "attach a/d --no-export",
         "detach a/d",
         "export vhost-user-blk a/d --socket d",
-        "exports",
         "export list",
         "unexport a/d",
     ]);

@@ -1,6 +1,6 @@
-//! Retired terms stay in JSON, but not in text for people.
+//! Text for people has no retired terms.
 
-use lunfs_harness::{Fixture, json, run_ok};
+use lunfs_harness::{Fixture, run_ok};
 use lunfs_needs::test_needs;
 
 use super::words;
@@ -8,7 +8,7 @@ use super::words;
 const RETIRED: [&str; 6] = ["pulse", "pulses", "life", "rings", "cluster", "clusters"];
 
 #[test_needs(fuse)]
-fn text_has_the_standard_terms_and_json_the_released_ones() {
+fn text_has_the_standard_terms() {
     let fixture = Fixture::new("terms");
     let _a = fixture.mount("a");
     for line in [
@@ -23,6 +23,4 @@ fn text_has_the_standard_terms_and_json_the_released_ones() {
         let mut all = text.split(|c: char| !c.is_alphabetic());
         assert!(!all.any(|word| RETIRED.contains(&word)), "{line}: {text}");
     }
-    let slot = &json(&fixture, &words("inspect volume.img slot 0"))["structures"][0];
-    assert_eq!([&slot["title"], &slot["type"]], ["slot 0, pulse", "Pulse"]);
 }

@@ -13,7 +13,7 @@ fn a_clone_has_an_identity_of_its_own_and_writes_no_file_of_its_original() {
         attach vm \"$(drive a/scratch | sed \"s/<disk/& snapshot='no'/\")\"
         lunfs vm snapshot create vm one; put a/vm/d.raw 0 1
         lunfs vm clone vm now; lunfs vm clone vm old --snapshot one --keep-tpm --ha
-        cmp a/vm/d.raw a/now/now-0.raw; cmp d1 a/old/old-0.raw; lunfs ha show old
+        cmp a/vm/d.raw a/now/now-0.raw; cmp d1 a/old/old-0.raw; lunfs ha info old
         uuid=$(grep -o '<uuid>[^<]*' $(xml vm)); grep a/base $(xml now)
         never grep -e a/vm/ -e scratch -e '<mac' -e $uuid -e '<genid>1<' $(xml now) $(xml old)
         never grep -a keys a/now/now.tpm; grep -a made a/now/now.tpm; on vm; on now; off vm; off now
@@ -44,8 +44,8 @@ fn a_deletion_keeps_backups_replicas_and_what_other_vms_use() {
         assert!(plan.contains(part), "{plan}");
     }
     machine.refused("exec 3<>a/vm/own; lunfs vm delete vm --yes 3>&-", "was not deleted");
-    machine.refused("lunfs ha show vm; echo undefine >fails; lunfs vm delete vm --yes", "repeat");
-    machine.ok("rm fails; lunfs vm delete vm --yes; never lunfs ha show vm; [ ! -e $(xml vm) ]
+    machine.refused("lunfs ha info vm; echo undefine >fails; lunfs vm delete vm --yes", "repeat");
+    machine.ok("rm fails; lunfs vm delete vm --yes; never lunfs ha info vm; [ ! -e $(xml vm) ]
         lunfs expect list | never grep vm; lunfs backup list | grep vm");
     assert_eq!(machine.ok("ls a/vm | xargs"), "far linked replica vm.nvram vm.tpm");
 }

@@ -27,7 +27,7 @@ fn an_added_domain_has_exports_disks_and_its_state_on_the_volume() {
     machine.ok(
         "lunfs disk info a/vm/plain; cp $(xml vm) before; lunfs vm add vm; cmp before $(xml vm)",
     );
-    machine.ok("on vm; off vm; lunfs vm add vm --ha; lunfs ha show vm | grep vm-2.nvram");
+    machine.ok("on vm; off vm; lunfs vm add vm --ha; lunfs ha info vm | grep vm-2.nvram");
 }
 
 #[test_needs(fuse)]
@@ -58,7 +58,7 @@ fn a_rollback_returns_all_disks_the_definition_and_the_state() {
     machine.refused("lunfs vm snapshot create vm one", "already");
     assert!(machine.ok(ROLLBACK).contains("vm/f then; that disk stays"));
     machine.ok("cmp d1 a/vm/renamed; cmp e1 b/e; never grep -e vm/f -e '<genid>1<' $(xml vm)
-        lunfs ha show vm | grep 1024");
+        lunfs ha info vm | grep 1024");
     assert_eq!(machine.ok("state vm"), "variables keys");
 
     machine.refused("lunfs vm snapshot rollback vm two", "vm/f was detached");

@@ -52,20 +52,6 @@ names! {
     }
 }
 
-impl ErrorKind {
-    /// The kind of an error from a daemon that sends none. The messages of those daemons cannot
-    /// change any more; nothing else may depend on the text of an error.
-    fn of_older_daemon(message: &str) -> ErrorKind {
-        if message.starts_with("invalid request: unknown variant") {
-            ErrorKind::UnknownRequest
-        } else if message.contains(", not a disk; nothing was done") {
-            ErrorKind::NotADisk
-        } else {
-            ErrorKind::Failed
-        }
-    }
-}
-
 /// Why a request did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
@@ -137,7 +123,6 @@ impl Request {
                 Ok(Head { op: Op::Unknown }) => ErrorKind::UnknownRequest,
                 _ => ErrorKind::Invalid,
             };
-            // Released clients look for "unknown variant" in this text.
             Failure::new(kind, format!("invalid request: {why}"))
         });
         (request, serde_json::from_str(line).unwrap_or_default())
@@ -185,7 +170,7 @@ impl Response {
         let condition = record::take(&mut object, "condition")?;
         let failure = |message: String| Failure {
             condition,
-            kind: kind.unwrap_or_else(|| ErrorKind::of_older_daemon(&message)),
+            kind: kind.unwrap_or(ErrorKind::Failed),
             message,
         };
         match (record::take(&mut object, "error")?, record::take(&mut object, "refused")?) {

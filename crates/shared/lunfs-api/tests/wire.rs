@@ -131,11 +131,10 @@ fn only_a_client_that_asks_gets_keepalives() {
 }
 
 #[test]
-fn the_text_of_an_error_counts_only_without_a_kind() {
+fn the_text_of_an_error_never_gives_its_kind() {
     let not_a_disk = "/m/a is a plain file, not a disk; nothing was done. Disks are made by";
     for (response, kind) in [
-        (json!({ "error": not_a_disk }), ErrorKind::NotADisk),
-        (json!({ "error": "not a disk below /m: no such file" }), ErrorKind::Failed),
+        (json!({ "error": not_a_disk }), ErrorKind::Failed),
         (json!({ "error": not_a_disk, "kind": "not_found" }), ErrorKind::NotFound),
         (json!({ "refused": "", "kind": "new", "more": 1 }), ErrorKind::Other("new".into())),
     ] {
@@ -153,7 +152,6 @@ fn an_unknown_request_differs_from_an_invalid_one() {
         failure_kind(&text(Response::Error(request.unwrap_err()).encode(dialect)))
     };
     assert_eq!(kind(r#"{"op":"later","error_kind":true}"#), ErrorKind::UnknownRequest);
-    assert_eq!(kind(r#"{"op":"later"}"#), ErrorKind::UnknownRequest);
     assert_eq!(kind(r#"{"op":"export","protocol":"x","error_kind":true}"#), ErrorKind::Invalid);
     assert_eq!(Request::decode("[").1, Dialect::default());
 }

@@ -97,7 +97,7 @@ pub fn run(Options { binary, mib, rounds }: &Options) -> Result<()> {
 fn pauses(site: &Site) -> Result<[f64; 3]> {
     let printed = site.run(&format!(
         "lunfs pool create bench $a $b >&2
-        lunfs disk create $a/moved --size 64M --format eager >&2
+        lunfs disk create $a/moved --size 64M --provision eager >&2
         {WRITER} --filename=$(lunfs attach /@bench/moved) --output=writer.json & sleep 1
         for to in $b $a $b $a $b $a $b $a $b $a; do lunfs disk move /@bench/moved $to --json; done
         kill -INT $!; wait $! || :; lunfs detach /@bench/moved
@@ -115,7 +115,7 @@ fn pauses(site: &Site) -> Result<[f64; 3]> {
 pub(super) fn guest_beside(site: &Site, rounds: u32, work: &str) -> Result<f64> {
     tools::install_fio()?;
     site.run(
-        "lunfs disk create $a/guest --size 64M --format eager; lunfs export nbd $a/guest \
+        "lunfs disk create $a/guest --size 64M --provision eager; lunfs export nbd $a/guest \
          --socket guest.sock",
     )?;
     let iops = |line: &str| {

@@ -52,7 +52,11 @@ pub fn run(Options { binary, gib, disks, site }: &Options) -> Result<()> {
     let c = scale.world.mount("c")?;
     scale.note("`mount`", began, Some(&c));
     scale.time("the first `df`", &c, "stat -f $m")?;
-    scale.time("a new disk of 1 GiB", &c, "lunfs disk create $m/new --size 1G --format lazy")?;
+    scale.time(
+        "a new disk of 1 GiB",
+        &c,
+        "lunfs disk create $m/new --size 1G --provision thick",
+    )?;
     scale.world.unmount(c)?;
     scale.check()?;
     println!("\n| {gib} GiB, {disks} disks | seconds | peak MiB |\n|---|--:|--:|");
@@ -107,7 +111,7 @@ impl Scale {
         let line = format!(
             "for n in $(seq 0 {}); do
                 mkdir -p $m/vm-$((n / {PER_DIRECTORY})); echo $m/vm-$((n / {PER_DIRECTORY}))/$n
-            done | xargs -n 1 -P 4 lunfs disk create --size {mib}M --format lazy >/dev/null",
+            done | xargs -n 1 -P 4 lunfs disk create --size {mib}M --provision thick >/dev/null",
             disks - 1
         );
         self.time("creating the disks, four at a time", host, &line)
@@ -142,7 +146,7 @@ impl Scale {
             Ok(self.world.json(["info"], &dead.point)?["blocks_freeing"] == 0)
         })?;
         self.agree(&dead, survivor, "the other host's `df` and alarm, once they are freed")?;
-        let create = "lunfs disk create $m/last --size 16G --format lazy";
+        let create = "lunfs disk create $m/last --size 16G --provision thick";
         self.time("a disk of 16 GiB", &dead, create)?;
         dead.kill();
         self.time("a takeover after a killed daemon", survivor, "stat $m/last")?;

@@ -1,12 +1,10 @@
 //! `last-release`: a host of the last release and one of today share a volume.
 //!
 //! Each version formats a volume. On both volumes every step runs twice, with the roles swapped.
-//! A host of 0.5.0 takes the same steps on a third volume, and a daemon of 0.4.0 is replaced.
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use xtask::{package, shell};
@@ -16,7 +14,7 @@ use super::guest::workers;
 use super::workload::Workload;
 use super::world::{self, Host, World};
 use super::{Measurement, Params, kill_daemon, kill_group, wait_until};
-use crate::released::{LAST, Released, V0_4, V0_5};
+use crate::released::LAST;
 use crate::vm::BOOT_LIMIT;
 
 const IMAGE: &str = "volume.img";
@@ -54,7 +52,7 @@ for command in 'disk info' 'disk map' 'disk serial' 'snapshot list'; do lunfs $c
 
 # The other host takes snapshots and merges them while a client writes.
 lunfs export nbd disk --socket "$socket"
-lunfs exports "$here" | grep -F "$socket"
+lunfs export list "$here" | grep -F "$socket"
 io -c 'write -P 4 0 2M' "$nbd"
 (until [ -e stop ]; do echo 'write -q -P 5 1M 1M'; sleep 0.05; done) | io "$nbd" &
 until holds "$nbd" 4 5; do kill -0 $!; done
@@ -112,7 +110,7 @@ holds "$there/restored" 3 6
 "#;
 
 /// `$old` is replaced by `$new` under a guest, whose unflushed write `dd` has partly overwritten.
-/// With `$back`, that returns after a further write.
+/// It returns after a further write.
 const UPGRADE: &str = r#"
 trap './lunfs unmount --force --deadline 1s upgraded' EXIT
 mkdir upgraded && cp --remove-destination "$old" lunfs
@@ -129,14 +127,12 @@ cp --remove-destination "$new" lunfs
 ./lunfs restart upgraded
 guest 'read -q -P 0 0 4k'
 guest 'read -q -P 1 4k 4k'
-if [ -n "${back-}" ]; then
-    guest 'write -q -P 2 1M 8k'
-    guest 'write -q -P 3 2M 8k'
-    cp --remove-destination "$old" lunfs
-    ./lunfs restart upgraded
-    guest 'read -q -P 2 1M 8k'
-    guest 'read -q -P 3 2M 8k'
-fi
+guest 'write -q -P 2 1M 8k'
+guest 'write -q -P 3 2M 8k'
+cp --remove-destination "$old" lunfs
+./lunfs restart upgraded
+guest 'read -q -P 2 1M 8k'
+guest 'read -q -P 3 2M 8k'
 echo quit >&"${COPROC[1]}"
 wait
 "#;
@@ -168,18 +164,16 @@ upgrade receiver-first "$old" "$new"
 [ "$(ls far)" = "$(ls near)" ]
 "#;
 
-/// The steps on one volume, with a host of `old` and one of today.
+/// The steps on one volume, with a host of the last release and one of today.
 struct Round {
-    old: &'static Released,
     is_formatted_by_old: bool,
     /// That of the guest's export.
     protocol: &'static str,
 }
 
-const ROUNDS: [Round; 3] = [
-    Round { old: &LAST, is_formatted_by_old: true, protocol: "vhost-user-blk" },
-    Round { old: &LAST, is_formatted_by_old: false, protocol: "nbd" },
-    Round { old: &V0_5, is_formatted_by_old: false, protocol: "vhost-user-blk" },
+const ROUNDS: [Round; 2] = [
+    Round { is_formatted_by_old: true, protocol: "vhost-user-blk" },
+    Round { is_formatted_by_old: false, protocol: "nbd" },
 ];
 
 /// What the rounds have verified.
@@ -201,24 +195,17 @@ impl Version {
     }
 }
 
-/// Runs all rounds, or those with the release that `--only` names.
+/// Runs all rounds.
 pub fn run(params: &Params) -> Result<Measurement> {
     let today = match &params.binary {
         Some(given) => package::binary(Some(given))?,
         None => world::build("lunfs", params.is_slice)?,
     };
-    let is_chosen = |old: &Released| old.version.contains(params.only.as_deref().unwrap_or(""));
-    ensure!([&LAST, &V0_5, &V0_4].into_iter().any(is_chosen), "--only names no tested release");
     let mut totals = Totals::default();
-    for round in ROUNDS.iter().filter(|round| is_chosen(round.old)) {
-        round.run(&today, params.seed, &mut totals).context(round.old.version)?;
+    for round in ROUNDS {
+        round.run(&today, params.seed, &mut totals)?;
     }
-    if is_chosen(&LAST) {
-        upgrade_sites(&today).context("the upgrade of two sites")?;
-    }
-    if is_chosen(&V0_4) {
-        upgrade_from_0_4(today).context("the upgrade from 0.4.0")?;
-    }
+    upgrade_sites(&today).context("the upgrade of two sites")?;
     let Totals { files, replayed } = totals;
     Ok(Measurement {
         measured: format!(
@@ -232,8 +219,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
 
 impl Round {
     fn run(&self, today: &Path, seed: u64, totals: &mut Totals) -> Result<()> {
-        let old = World::with_binary("last-release/old", self.old.program())?;
-        let old = Version { name: self.old.version, world: old };
+        let old = World::with_binary("last-release/old", LAST.program())?;
+        let old = Version { name: LAST.version, world: old };
         let new = World::with_binary("last-release/new", today.into())?;
         let new = Version { name: "today", world: new };
         let [a, b] = if self.is_formatted_by_old { [&old, &new] } else { [&new, &old] };
@@ -252,11 +239,7 @@ impl Round {
         for version in [a, b] {
             version.world.check().context(version.name)?;
         }
-        replace_daemon(self.old, &new.world).context("the restart")?;
-        // The last release has all features.
-        if *self.old != LAST {
-            upgrade(&old, &new).context("the upgrade")?;
-        }
+        replace_daemon(&new.world).context("the restart")?;
         new.world.check()?;
         old.world.done();
         new.world.done();
@@ -265,10 +248,9 @@ impl Round {
 }
 
 /// Runs [`UPGRADE`] on the volume of `new`.
-fn replace_daemon(old: &Released, new: &World) -> Result<()> {
+fn replace_daemon(new: &World) -> Result<()> {
     let mut bash = shell::command("timeout", ["300", "bash", "-euxc", UPGRADE]);
-    bash.envs((*old != V0_4).then_some(("back", "1")));
-    bash.env("old", old.program()).env("new", new.lunfs([]).get_program());
+    bash.env("old", LAST.program()).env("new", new.lunfs([]).get_program());
     shell::output(bash.current_dir(new.path(""))).map(drop)
 }
 
@@ -281,33 +263,6 @@ fn upgrade_sites(today: &Path) -> Result<()> {
     println!("replicas of {} go on without a full copy", LAST.version);
     world.done();
     Ok(())
-}
-
-/// A daemon of 0.4.0 does not note the other writers of a guest's disk, so it takes another path.
-fn upgrade_from_0_4(today: PathBuf) -> Result<()> {
-    let world = World::with_binary("last-release/new", today)?;
-    shell::output(world.lunfs(["format", "--size=1G", "--compat=0.4"]).arg(world.path(IMAGE)))?;
-    replace_daemon(&V0_4, &world)?;
-    world.check().map(|()| world.done())
-}
-
-/// `lunfs upgrade` is refused beside a host without all features, and keeps such hosts away.
-fn upgrade(old: &Version, new: &Version) -> Result<()> {
-    let (here, older) = (new.mount()?, old.mount()?);
-    let ensure_refused = |command: &mut Command, reason: &str| {
-        let output = command.output()?;
-        let is_told = String::from_utf8_lossy(&output.stderr).contains(reason);
-        ensure!(!output.status.success() && is_told, "{output:?}");
-        Ok(())
-    };
-    ensure_refused(new.world.lunfs(["upgrade"]).arg(&here.point), old.name)?;
-    let point = older.point.clone();
-    old.world.unmount(older)?;
-    let reply = new.world.json(["upgrade"], &here.point)?;
-    ensure!(reply["changed"] == true, "{reply}");
-    let mut mount = old.world.lunfs(["mount"]);
-    ensure_refused(mount.arg(old.world.path(IMAGE)).arg(point), "unsupported features")?;
-    new.world.unmount(here)
 }
 
 /// Runs [`COMMANDS`] and an unmount with the program of `other` against the daemon of `one`.
@@ -367,7 +322,7 @@ fn wait_for_operations(workload: &mut Workload) -> Result<()> {
 
 /// Swaps the versions under a guest that rarely flushes and reads every write back. The old daemon
 /// is killed until the new one has replayed its redo log, and the new one ends in order. At last
-/// that is killed too. The last release must then resume the guest, and 0.5.0 must refuse it (R47).
+/// that is killed too. The last release must then resume the guest.
 /// Returns the replayed changes.
 fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64) -> Result<u64> {
     let boot = vm::boot_images(&old.world, &[])?;
@@ -409,15 +364,7 @@ fn swap_under_guest([old, new]: [&Version; 2], protocol: &'static str, seed: u64
 
     kill_daemon::kill_and_clear(&new.world, &mut host)?;
     host = serve(old)?;
-    if old.name == V0_5.version {
-        wait_until("the refusal", || {
-            // It fails if it has such a finding.
-            let status = old.world.lunfs(["status", "--json"]).arg(&host.point).output()?;
-            Ok(String::from_utf8_lossy(&status.stdout).contains("guest_refused"))
-        })?;
-    } else {
-        workers::wait_for_steps(&mut vm, 20).context("after the old version's replay")?;
-    }
+    workers::wait_for_steps(&mut vm, 20).context("after the old version's replay")?;
     drop(vm);
     end_under_guest(old, host)?;
     Ok(replayed)

@@ -9,7 +9,7 @@ use super::{
     kill_group, last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme,
     reports, san, simulator, stop, suites, tools, torture, vmfs, vmware, watch,
 };
-use crate::released::{FIRST, LAST, V0_4, V0_5};
+use crate::released::LAST;
 
 /// An entry of [`scenarios`].
 pub struct Scenario {
@@ -268,15 +268,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "package",
-        about: "on Debian 12 and 13, guests survive shutdowns and upgrades, also from each release",
+        about: "on Debian 12 and 13, guests survive shutdowns and upgrades, also from 0.7.0",
         plan: Plan::takes(15),
         needs: &[
             Prerequisite::Root,
             Prerequisite::Fuse,
             Prerequisite::Loop,
             Prerequisite::Guest,
-            Prerequisite::Program(&FIRST),
-            Prerequisite::Program(&V0_5),
             Prerequisite::Program(&LAST),
         ],
         run: package::run,
@@ -304,15 +302,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
     },
     Scenario {
         name: "last-release",
-        about: "hosts of the last releases and of today share a volume, its guests and commands",
+        about: "hosts of the last release and of today share a volume, its guests and commands",
         plan: Plan::takes(8),
         needs: &[
             Prerequisite::Root,
             Prerequisite::Fuse,
             Prerequisite::Qemu,
             Prerequisite::Guest,
-            Prerequisite::Program(&V0_4),
-            Prerequisite::Program(&V0_5),
             Prerequisite::Program(&LAST),
         ],
         run: last_release::run,

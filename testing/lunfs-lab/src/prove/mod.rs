@@ -89,7 +89,7 @@ pub struct Options {
     #[arg(long)]
     seed: Option<u64>,
     /// Filter by name for `enumerate` (comma-separated), `reports`, `package`, `tutorial`,
-    /// `outages`, `model`, guests, and by version for `last-release`
+    /// `outages`, `model` and guests
     #[arg(long)]
     only: Option<String>,
     /// Run the short slice of `cargo xtask test --deep`, with the debug binaries

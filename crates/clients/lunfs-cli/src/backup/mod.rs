@@ -60,7 +60,6 @@ pub enum Command {
     /// Rewrite the damaged ranges of a disk and its snapshots from backups
     Mend(Mend),
     /// Remove old backups by the policy in $LUNFS_KEEP, except pinned ones and the last of each
-    #[command(alias = "forget")]
     Prune(Prune),
     /// Check that archived disks can be recalled, and renew lost pins; a timer runs this
     Watch,
@@ -155,7 +154,7 @@ pub struct Create {
     #[arg(long, value_name = "TIME", value_parser = time::or_hours)]
     pub monitor: Option<Duration>,
     /// Then remove their old backups by the policy in $LUNFS_KEEP, if that is set
-    #[arg(long, alias = "forget")]
+    #[arg(long)]
     pub prune: bool,
 }
 

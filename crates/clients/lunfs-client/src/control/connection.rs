@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lunfs_api::{Call, Request, Response};
+use lunfs_api::{Call, ErrorKind, Request, Response};
 use lunfs_rules::advice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{self, Timeout};
@@ -146,8 +146,16 @@ impl Connection {
             Ok(_) if line.trim().is_empty() => {
                 Err(HostError::new(format!("{}: it exited", self.error_context())))
             }
-            Ok(_) => Response::decode(&line)
-                .map_err(|e| HostError::new(format!("{}: {e}", self.error_context()))),
+            Ok(_) => match Response::decode(&line) {
+                Ok(Response::Error(why)) if why.kind == ErrorKind::UnknownRequest => {
+                    let point = self.point.display();
+                    let restart = advice!("lunfs restart {}", point);
+                    let why = format!("the daemon of {point} is too old: run {restart}");
+                    Ok(Response::error(ErrorKind::UnknownRequest, why))
+                }
+                Ok(response) => Ok(response),
+                Err(e) => Err(HostError::new(format!("{}: {e}", self.error_context()))),
+            },
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 let (point, seconds) = (self.point.display(), timeout.as_secs_f32());
                 Err(HostError::timeout(format!(

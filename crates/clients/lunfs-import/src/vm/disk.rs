@@ -362,7 +362,6 @@ impl<'a> Transfer<'a> {
             attributes: self.attributes(),
             ..Properties::default()
         };
-        self.to.ensure_new_daemon()?;
         instant::create(&self.to, &source, properties, || Ok(())).map(drop)
     }
 }

@@ -3,12 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use lunfs_api::reply::Export;
 use lunfs_api::request::{self, Protocol};
 use lunfs_api::transfer::{self, History, Role, Version};
 use lunfs_api::{ErrorKind, Request};
-use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_reply, is_too_old, require};
+use lunfs_client::failure::{is_reply, require};
 use lunfs_rules::relocation::{MoveStep, Outcome};
 
 use super::{MoveRequest, OF_MOVE, boot, prepare_commit};
@@ -24,18 +22,6 @@ const ROUNDS_MAX: u32 = 30;
 const COMMITS_MAX: u32 = 3;
 /// How long the exports stay away beyond the longest pause, if the command dies.
 const SUSPENSION: Duration = Duration::from_secs(5);
-
-/// `None` from a daemon of 0.6.0, which would take a loop device for a process that has exited.
-fn exports_of(disk: &Disk) -> Result<Option<Vec<Export>>> {
-    match disk.call(request::ExportsOf { path: disk.path() }) {
-        Err(error) if is_too_old(&error) => Ok(None),
-        exports => exports.map(Some),
-    }
-}
-
-fn has_loop_device(disk: &Disk) -> Result<bool> {
-    Ok(exports_of(disk)?.iter().flatten().any(|export| export.loop_device.is_some()))
-}
 
 pub(super) struct Rounds<'a, 'b> {
     mirror: &'a mut Mirror<'b>,
@@ -150,23 +136,11 @@ impl<'a, 'b> Rounds<'a, 'b> {
         self.parks = exports
             .iter()
             .any(|export| matches!(export, Request::Export { protocol: Protocol::File, .. }));
-        if !self.parks {
-            return Ok(exports);
+        if self.parks {
+            let (path, id) = (target.path(), target.history()?.id);
+            target.call(request::AdoptExports { path, id, offer: None })?;
         }
-        require!(
-            !has_loop_device(self.order.source)? || exports_of(target)?.is_some(),
-            Unsupported,
-            "it has a loop device, and the daemon of the target is too old for that: run `lunfs \
-             restart` there"
-        );
-        let (path, id) = (target.path(), target.history()?.id);
-        match target.call(request::AdoptExports { path, id, offer: None }) {
-            Err(too_old) if is_too_old(&too_old) => {
-                self.parks = false;
-                self.order.suspend(Duration::ZERO, false).context(too_old)
-            }
-            prepared => prepared.map(|_| exports),
-        }
+        Ok(exports)
     }
 
     fn copy(&mut self, step: transfer::TransferStep) -> Result<()> {

@@ -32,9 +32,8 @@ use lunfs_api::reply::JobKind;
 use lunfs_api::request;
 use lunfs_api::scrub::{Finding, Summary};
 use lunfs_client::disk::{Disk, call};
-use lunfs_client::failure::{is_no_disk, require};
+use lunfs_client::failure::is_no_disk;
 use lunfs_format::xattr::SCRUB_XATTR;
-use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use rustix::io::Errno;
@@ -71,14 +70,6 @@ pub struct Scrub {
 impl Scrub {
     /// Fails with `Busy` while another one is open on any host.
     pub fn open(mount: &Mount) -> Result<Scrub> {
-        let is_known = call(mount, request::Watch { since: None })?.scrub.is_some();
-        let point = encode(&mount.point);
-        require!(
-            is_known,
-            UnknownRequest,
-            "the daemon of {point} is too old: run {restart}",
-            restart = advice!("lunfs restart {}", point)
-        );
         Scrub::of(Store::lock(mount)?)
     }
 

@@ -19,7 +19,7 @@ const COMPARED_MAX: usize = 8;
 /// The disks among which originals are looked for.
 #[derive(Clone, Copy)]
 pub(super) enum Among {
-    /// Those to which the backing chain leads, which are few. A daemon of 0.6.0 cannot name them.
+    /// Those to which the backing chain leads, which are few.
     Origins,
     /// All of the volume.
     All,

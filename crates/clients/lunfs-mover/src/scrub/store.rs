@@ -15,7 +15,7 @@ use lunfs_api::scrub::{Ancestry, DIRECTORY, SOUND_HEADER, file_name};
 use lunfs_api::transfer::{History, Version};
 use lunfs_api::{ErrorKind, request};
 use lunfs_client::disk::{self, Disk, unique};
-use lunfs_client::failure::{failure_of, is_absent, is_no_disk, is_too_old, refused, require};
+use lunfs_client::failure::{failure_of, is_absent, is_no_disk, refused, require};
 use lunfs_format::xattr::CHECKSUMS_XATTR;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
@@ -65,10 +65,7 @@ impl Snapshot {
 /// How a version of `disk` is related to the snapshots of `origin`.
 pub(super) fn ancestry(origin: &Disk, disk: &Disk, version: &Version) -> Result<Ancestry> {
     let (path, snapshot, origin) = (disk.path(), version.name.clone(), origin.path());
-    match disk.call(request::Ancestors { path, snapshot, origin }) {
-        Err(error) if is_too_old(&error) => Ok(Ancestry::default()),
-        ancestry => ancestry,
-    }
+    disk.call(request::Ancestors { path, snapshot, origin })
 }
 
 /// The snapshots with these IDs, in their order.

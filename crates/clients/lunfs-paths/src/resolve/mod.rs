@@ -230,8 +230,8 @@ pub fn name_on_member(disk: &Disk) -> Result<Option<NameOnMember>> {
 /// Whether a volume has the record of a pool, by the reply to a request for the history of that.
 fn has_label(reply: Result<History>) -> Result<bool> {
     let Err(error) = reply else { return Ok(true) };
-    // `Invalid`: `.lunfs` is a file. A daemon that lacks the request is older than pools.
-    let absent = [ErrorKind::NotFound, ErrorKind::Invalid, ErrorKind::UnknownRequest];
+    // `Invalid`: `.lunfs` is a file.
+    let absent = [ErrorKind::NotFound, ErrorKind::Invalid];
     // Only root can read pools. Other users create files as they would with `cp`.
     let is_denied = failure_of(&error).kind == ErrorKind::Denied;
     if is_denied || absent.iter().any(|kind| is_reply(&error, kind)) {
@@ -350,7 +350,6 @@ mod tests {
             (reply(ErrorKind::NotADisk), Some(true)),
             (reply(ErrorKind::NotFound), Some(false)),
             (reply(ErrorKind::Invalid), Some(false)),
-            (reply(ErrorKind::UnknownRequest), Some(false)),
             (HostError::io("socket", Errno::ACCESS), Some(false)),
             (HostError::io("socket", Errno::NOENT), None),
             (reply(ErrorKind::Io), None),

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::request::{self, Occasion};
-use lunfs_client::failure::{ErrorKind, if_found, is_reply, is_too_old, refuse};
+use lunfs_client::failure::{ErrorKind, if_found, is_reply, refuse};
 use lunfs_client::location;
 use lunfs_paths::finish;
 use lunfs_paths::resolve::{self, Resolved};
@@ -26,7 +26,6 @@ use lunfs_sys::loop_devices::{BackingId, LoopDevice, loop_devices};
 use lunfs_sys::text::decode;
 use lunfs_sys::{FILE_EXPORTS, Mount, mount_table};
 use rustix::fs::OFlags;
-use rustix::io::Errno;
 
 use super::attachment::{Content, is_export, lock_named};
 use super::{AttachRequest, Attached, announce, attachment_of, real_or_name};
@@ -86,7 +85,6 @@ pub fn attach(request: &AttachRequest<'_>, wanted: LoopRequest) -> Result<Attach
     }
     let occasion = request.occasion.or((!wanted.is_read_only).then_some(Occasion::Start));
     let mut attached = super::attach(&AttachRequest { occasion, ..*request })?;
-    attached.is_announced &= request.occasion.is_some();
     if attached.warning.is_none() {
         let device = create(&mount, &attached.path, wanted);
         let failed = || format!("{} has got no loop device", location::shown(name));
@@ -113,9 +111,9 @@ fn ensure_usable(name: &Path, device: &Device, wanted: LoopRequest) -> Result<()
 }
 
 fn attach_again(request: &AttachRequest<'_>, real: &Path, device: Device) -> Result<Attached> {
-    let is_tpm = request.content == Content::Tpm;
-    let occasion = request.occasion.map(|_| Occasion::Running);
-    let is_announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
+    if request.occasion.is_some() {
+        announce(real, Some(Occasion::Running), request.content == Content::Tpm)?;
+    }
     if let Ok(name) = device.file.strip_prefix(FILE_EXPORTS) {
         // That gives the device its time for a mount again.
         attachment_of(&Path::new("/").join(name), real, request.content)?.export(real)?;
@@ -124,7 +122,6 @@ fn attach_again(request: &AttachRequest<'_>, real: &Path, device: Device) -> Res
     Ok(Attached {
         path: location::shown(&device.file),
         warning: (!device.is_on_export).then_some(warning),
-        is_announced,
         device: Some(device),
     })
 }
@@ -147,12 +144,8 @@ fn create(mount: &Mount, export: &str, wanted: LoopRequest) -> Result<Device> {
         );
     }
     let attachment = AttachedLoop::attach(&file, head.len().try_into()?)?;
-    let is_unprotected = match attachment.take_handle(&file) {
-        // A daemon of 0.6.0.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTTY) => true,
-        taken => taken.map(|()| false).inspect_err(|_| drop(attachment.detach_when_unused()))?,
-    };
-    Ok(Device { is_unprotected, ..Device::on_export(attachment, export.as_ref()) })
+    attachment.take_handle(&file).inspect_err(|_| drop(attachment.detach_when_unused()))?;
+    Ok(Device::on_export(attachment, export.as_ref()))
 }
 
 /// The path of an export in the mount namespace of its daemon. The kernel shows a device's file by
@@ -241,14 +234,14 @@ fn devices_of_export(export: &Export, silent: Silent) -> Result<Vec<Device>> {
     Ok(found.into_iter().map(describe).collect())
 }
 
-/// `None` if the file is on no volume, or its daemon is one of 0.6.0.
+/// `None` if the file is on no volume.
 fn exports_of(real: &Path) -> Result<Option<Vec<Export>>> {
     if resolve::as_written(real)?.is_none() {
         return Ok(None);
     }
     let Resolved { mount, inside: path } = resolve::file(real)?;
     match location::call(&mount, request::ExportsOf { path }) {
-        Err(error) if is_too_old(&error) || is_reply(&error, &ErrorKind::NotFound) => Ok(None),
+        Err(error) if is_reply(&error, &ErrorKind::NotFound) => Ok(None),
         exports => exports.map(Some),
     }
 }

@@ -46,8 +46,6 @@ pub struct Attached {
     pub path: String,
     /// Why the export has failed.
     pub warning: Option<String>,
-    /// The daemon has taken the announcement, which one of 0.4.0 cannot.
-    pub is_announced: bool,
     /// The loop device, if one was asked for and the file has or got one.
     pub device: Option<Device>,
 }
@@ -67,11 +65,10 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
     let attachment = attachment_of(path, real, content)?;
     // Before the announcement, which would take this process for the VM.
     let backing = attachment.backing();
-    let is_tpm = content == Content::Tpm;
-    let is_announced = occasion.is_some() && announce(real, occasion, is_tpm)?;
+    if occasion.is_some() {
+        announce(real, occasion, content == Content::Tpm)?;
+    }
     let export = || {
-        let is_too_old = is_tpm && occasion.is_some() && !is_announced;
-        require!(!is_too_old, Failed, "the daemon is too old: run `lunfs restart`");
         backing?.iter().try_for_each(Attachment::start)?;
         attachment.export(real)
     };
@@ -87,7 +84,7 @@ pub fn attach(request: &AttachRequest<'_>) -> Result<Attached> {
             (location::shown(real), None)
         }
     };
-    Ok(Attached { path, warning, is_announced, device: None })
+    Ok(Attached { path, warning, device: None })
 }
 
 /// Removes the loop devices, withdraws an announcement, and ends the export. That fails while the
@@ -125,13 +122,11 @@ fn attachment_of(path: &Path, real: &Path, content: Content) -> Result<Attachmen
     Ok(Attachment { disk, content, is_shared, is_exclusive: true })
 }
 
-/// Returns whether the daemon knows announcements.
-fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<bool> {
+fn announce(path: &Path, occasion: Option<Occasion>, tpm: bool) -> Result<()> {
     let Resolved { mount, inside: path } = resolve::trusted_file(path)?;
     match location::call(&mount, request::AnnounceVm { path, occasion, tpm }) {
-        Err(why) if is_reply(&why, &ErrorKind::UnknownRequest) => Ok(false),
         // A read-only mount admits no VM, so none needs to be withdrawn.
-        Err(why) if occasion.is_none() && is_reply(&why, &ErrorKind::ReadOnly) => Ok(true),
-        announced => announced.map(|_| true),
+        Err(why) if occasion.is_none() && is_reply(&why, &ErrorKind::ReadOnly) => Ok(()),
+        announced => announced.map(drop),
     }
 }

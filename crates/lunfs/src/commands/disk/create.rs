@@ -12,7 +12,7 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::{CouldNotRun, refuse};
-use lunfs_client::{disk, job, location};
+use lunfs_client::{disk, location};
 use lunfs_image::detect::driver_of;
 use lunfs_import::create::{NewDisk, snapshot_at};
 use lunfs_import::image::ImportOptions;
@@ -39,7 +39,7 @@ pub struct Create {
     /// When space is allocated [default: thin]
     #[arg(long, value_enum, value_name = "HOW")]
     provision: Option<Provisioning>,
-    /// The released name of --provision; or `raw`, as for qemu-img
+    /// --provision, for the plugin of 0.7.0 for Proxmox VE; or `raw`, as for qemu-img
     #[arg(long, hide = true, value_parser = Format::parse)]
     format: Option<Format>,
     /// Let the array write the zeroes of an eager disk, if it can
@@ -146,8 +146,7 @@ pub fn run(options: &Create) -> Result<ExitCode> {
                 provisioning: provisioning.into(),
                 offload: options.offload,
             };
-            let ended = waiting.run(&mount, start, *json);
-            match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {
+            match waiting.run(&mount, start, *json)? {
                 Some(_) => describe(&mount, dir, &path, size),
                 None => return Ok(ExitCode::SUCCESS),
             }

@@ -7,7 +7,6 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::{record, request};
 use lunfs_cli::waiting::Waiting;
-use lunfs_client::job;
 use lunfs_client::location::{self, shown};
 use lunfs_format::SECTOR;
 use lunfs_paths::resolve::{self, Resolved};
@@ -23,6 +22,7 @@ pub struct Share {
     #[arg(long, conflicts_with = "undo")]
     anchor: bool,
     /// Allow one writing host at a time again, and remove the anchor
+    // The plugin of 0.7.0 for Proxmox VE says `--off`.
     #[arg(long, alias = "off")]
     undo: bool,
     /// With --anchor: print the ID of the job and return once it has begun; see `lunfs job`
@@ -38,7 +38,7 @@ pub struct Mark {
     /// Directory on a mounted volume
     dir: PathBuf,
     /// Remove the mark; disks stay disks
-    #[arg(long, alias = "off")]
+    #[arg(long)]
     undo: bool,
     /// Only say whether it is marked
     #[arg(long, conflicts_with = "undo")]
@@ -72,8 +72,7 @@ pub fn share(Share { disk, anchor, undo, no_wait, json }: &Share) -> Result<Exit
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     if *anchor {
         let (start, waiting) = (request::StartAnchor { path: path.clone() }, Waiting::of(*no_wait));
-        let ended = waiting.run(&mount, start, *json);
-        if ended.map_err(|e| job::explain_if_too_old(&mount, e))?.is_none() {
+        if waiting.run(&mount, start, *json)?.is_none() {
             return Ok(ExitCode::SUCCESS);
         }
         warn_of_large_sectors(&mount)?;

@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
-use lunfs_client::{job, location};
+use lunfs_client::location;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 
@@ -26,8 +26,7 @@ pub struct Options {
 /// Starts the job, and waits for it.
 pub fn run(Options { disk, waiting, json }: &Options) -> Result<ExitCode> {
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
-    let merged = waiting.run(&mount, request::StartMerge { path }, *json);
-    match merged.map_err(|e| job::explain_if_too_old(&mount, e))? {
+    match waiting.run(&mount, request::StartMerge { path }, *json)? {
         Some(job) if *json => out::json(job),
         Some(_) => outln!("{} has nothing left to merge", location::shown(disk)),
         None => {}

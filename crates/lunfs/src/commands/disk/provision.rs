@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::CouldNotRun;
-use lunfs_client::{job, location};
+use lunfs_client::location;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_terminal::out::{self, outln};
 
@@ -57,8 +57,7 @@ pub fn run(Options { disk, provisioning, waiting, json }: &Options) -> Result<Ex
     }
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let thick = *provisioning == Provisioning::Thick;
-    let ended = waiting.run(&mount, request::StartProvision { path, thick }, *json);
-    match ended.map_err(|e| job::explain_if_too_old(&mount, e))? {
+    match waiting.run(&mount, request::StartProvision { path, thick }, *json)? {
         Some(job) if *json => out::json(job),
         Some(_) => outln!("{} is {}", location::shown(disk), if thick { "thick" } else { "thin" }),
         None => {}

@@ -1,12 +1,9 @@
 //! The owner, group and mode of an export's socket.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-
 use anyhow::Result;
 use clap::Args;
 use lunfs_client::accounts::Account;
-use lunfs_client::failure::{refuse, require};
+use lunfs_client::failure::refuse;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -38,24 +35,6 @@ impl Access {
             gid: self.group.as_deref().map(|name| Account::Group.id(name)).transpose()?,
             mode: self.mode.or(self.group.as_ref().map(|_| 0o660)),
         })
-    }
-}
-
-impl Resolved {
-    /// An older daemon ignores these fields of the request.
-    pub fn ensure_applied(&self, socket: &Path) -> Result<()> {
-        // The daemon may be in another mount namespace. Its default admits only root.
-        let Ok(found) = std::fs::symlink_metadata(socket) else { return Ok(()) };
-        let pairs =
-            [(self.uid, found.uid()), (self.gid, found.gid()), (self.mode, found.mode() & 0o777)];
-        require!(
-            pairs.iter().all(|(wanted, found)| wanted.is_none_or(|wanted| wanted == *found)),
-            UnknownRequest,
-            "it is exported at {}, but the daemon is too old for --owner, --group and --mode: use \
-             chown and chmod",
-            socket.display()
-        );
-        Ok(())
     }
 }
 

@@ -18,7 +18,7 @@ pub enum Action {
     /// Create or replace a rule. `lunfs ha balance` moves the domains that break it
     Add(Add),
     /// Remove a rule
-    #[command(visible_alias = "rm", alias = "delete")]
+    #[command(visible_alias = "rm")]
     Remove {
         /// Name of the rule
         name: String,

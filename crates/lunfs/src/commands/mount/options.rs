@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use lunfs_api::{ErrorKind, request};
+use lunfs_api::request;
 use lunfs_cli::name;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::{control, location};
@@ -252,11 +252,11 @@ fn ensure_no_writer(mount: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// A daemon's list of exports or jobs. It has none if it is dead, or too old to know them.
+/// A daemon's list of exports or jobs. It has none if it is dead.
 fn list_of<T>(reply: lunfs_sys::Result<Vec<T>>, what: &str) -> Result<Vec<T>> {
     match reply {
         Ok(list) => Ok(list),
-        Err(e) if daemon::is_gone(&e) || e.is_reply(&ErrorKind::UnknownRequest) => Ok(Vec::new()),
+        Err(e) if daemon::is_gone(&e) => Ok(Vec::new()),
         Err(e) => {
             refuse!(Busy, "{}; nothing was done, since {what} may be writing", e.full_message())
         }
@@ -265,7 +265,7 @@ fn list_of<T>(reply: lunfs_sys::Result<Vec<T>>, what: &str) -> Result<Vec<T>> {
 
 #[cfg(test)]
 mod tests {
-    use lunfs_api::Failure;
+    use lunfs_api::{ErrorKind, Failure};
     use lunfs_sys::HostError;
     use rustix::io::Errno;
 
@@ -308,12 +308,11 @@ mod tests {
 
     /// A daemon with too many clients seemed to have no exports, so the remount cut off its VMs.
     #[test]
-    fn only_a_dead_or_older_daemon_has_no_writers_without_saying_so() {
+    fn only_a_dead_daemon_has_no_writers_without_saying_so() {
         let reply = |kind| HostError::of_daemon(Failure::new(kind, "refused"));
         for (error, has_none) in [
             (HostError::io("no listener", Errno::CONNREFUSED), true),
             (HostError::io("no socket", Errno::NOENT), true),
-            (reply(ErrorKind::UnknownRequest), true),
             (reply(ErrorKind::Failed), false),
             (HostError::timeout("no response"), false),
             (HostError::io("no descriptor", Errno::MFILE), false),

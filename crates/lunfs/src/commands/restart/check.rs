@@ -17,15 +17,12 @@ use lunfs_client::failure::refuse;
 use lunfs_client::force;
 use lunfs_client::wait::poll;
 use lunfs_sys::Mount;
-use lunfs_terminal::out::errln;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::commands::mount::succession::installed_path;
 
 /// How long the checks may take.
 const TIMEOUT: Duration = Duration::from_secs(45);
-/// The exit code for an unknown argument.
-const USAGE: i32 = 2;
 
 /// Fails if the daemon that would follow a restart refuses the mount.
 pub(super) fn ensure_successor_can_mount(mount: &Mount) -> Result<()> {
@@ -46,19 +43,11 @@ pub(super) fn ensure_successor_can_mount(mount: &Mount) -> Result<()> {
         check.kill()?;
         refuse!(Io, "the storage does not respond to the checks of {program}");
     };
-    match status.code() {
-        Some(0) => {}
-        // A downgrade. If that program cannot mount, the old one takes over again.
-        Some(USAGE) => errln!("{program} is too old to check the mount before the restart"),
-        _ => {
-            let mut why = String::new();
-            messages.rewind().and_then(|()| messages.read_to_string(&mut why))?;
-            refuse!(
-                Failed,
-                "{program} could not mount ({status}): {}",
-                why.trim().trim_start_matches("lunfs: ")
-            );
-        }
+    if !status.success() {
+        let mut why = String::new();
+        messages.rewind().and_then(|()| messages.read_to_string(&mut why))?;
+        let why = why.trim().trim_start_matches("lunfs: ");
+        refuse!(Failed, "{program} could not mount ({status}): {why}");
     }
     Ok(())
 }

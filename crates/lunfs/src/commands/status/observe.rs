@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use lunfs_api::reply::Export;
-use lunfs_api::watch::Status;
-use lunfs_api::{ErrorKind as ApiError, request};
+use lunfs_api::request;
 use lunfs_client::watchlist::{self, Store};
 use lunfs_client::{control, force, fstab};
 use lunfs_health::{Facts, Local, LunPath, Machine, Observation};
@@ -169,10 +168,7 @@ fn time_left(deadline: Instant) -> Duration {
 
 fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result<()> {
     let watch = control::call_within(mount, request::Watch { since: None }, time_left(deadline));
-    facts.watch = match watch {
-        Err(e) if e.is_reply(&ApiError::UnknownRequest) => Status::default(),
-        watch => checked(&mut facts.unchecked, "damage, jobs and HA", watch.map_err(Into::into)),
-    };
+    facts.watch = checked(&mut facts.unchecked, "damage, jobs and HA", watch.map_err(Into::into));
     facts.info = Some(control::call_within(mount, request::Info, time_left(deadline))?);
     // The request would wait for the storage, and keep one of the daemon's connections meanwhile.
     if !facts.is_lease_expired() {
@@ -181,14 +177,9 @@ fn ask(facts: &mut Facts, mount: &Mount, deadline: Instant) -> lunfs_sys::Result
     facts.exports = control::call_within(mount, request::Exports, time_left(deadline))?;
     if !facts.is_lease_expired() {
         let request = request::Watchlist { with_disks: true };
-        facts.watchlist = match control::call_within(mount, request, time_left(deadline)) {
-            Err(e) if e.is_reply(&ApiError::UnknownRequest) => None,
-            list => checked(
-                &mut facts.unchecked,
-                "backups, replicas and jobs",
-                list.map(Some).map_err(Into::into),
-            ),
-        };
+        let list = control::call_within(mount, request, time_left(deadline));
+        let list = list.map(Some).map_err(Into::into);
+        facts.watchlist = checked(&mut facts.unchecked, "backups, replicas and jobs", list);
     }
     Ok(())
 }

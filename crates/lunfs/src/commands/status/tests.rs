@@ -142,11 +142,6 @@ fn other_host(state: &str, silence_ms: u64, failure: &str) -> Observation {
     })
 }
 
-fn job(kind: &str, state: &str, error: Value) -> Observation {
-    let jobs = json!([{ "id": "j1", "kind": kind, "state": state, "error": error }]);
-    changed(|facts| facts.watch["jobs"] = jobs)
-}
-
 #[test]
 fn ordinary_states_are_no_problem() {
     for observation in [
@@ -157,8 +152,6 @@ fn ordinary_states_are_no_problem() {
         other_host("live", 3000, "none"),
         other_host("joining", 0, "none"),
         other_host("live", 0, "fence"),
-        job("merge", "lost", Value::Null),
-        job("create", "failed", "exists".into()),
         export("ok"),
         in_pool(member("/other")),
         listed(json!({ "disks": [{ "path": "d" }], "expected": [{ "age_max_ms": NOW_MS }] })),
@@ -187,8 +180,6 @@ fn faults_of_storage_and_hosts() -> Vec<Fault<Observation>> {
     };
     let wait = json!([{ "what": "a lock", "seconds": 7 }]);
     vec![
-        (job("merge", "failed", "no_space".into()), Warning, "job_failed", "job info j1"),
-        (job("create", "lost", Value::Null), Warning, "job_failed", "ended as lost"),
         (
             changed(|facts| facts.watch["separate_reservations"] = "two gateways".into()),
             Critical,

@@ -5,7 +5,7 @@ import * as safety from "./safety.js";
 import * as views from "./views.js";
 
 const POLL_MS = 400;
-// For a hidden tab, and for an older daemon, which reads all slots for each request.
+// For a hidden tab.
 const SLOW_POLL_MS = 3000;
 // The diagnosis reads the volumes. It is repeated sooner if a poll shows a change.
 const [DIAGNOSE_MS, DIAGNOSE_SOON_MS] = [10_000, 1000];
@@ -209,9 +209,8 @@ for (;;) {
   if (isAdmitted) render();
   else for (const id of ["notices", "health"]) show(id, null, () => []);
   main.hidden ||= !isAdmitted;
-  const isSlow = document.hidden || (model.status && !model.status.updates);
   await new Promise((resolve) => {
     wake = resolve;
-    if (isAdmitted) setTimeout(resolve, isSlow ? SLOW_POLL_MS : POLL_MS);
+    if (isAdmitted) setTimeout(resolve, document.hidden ? SLOW_POLL_MS : POLL_MS);
   });
 }

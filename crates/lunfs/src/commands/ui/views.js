@@ -10,7 +10,6 @@ const OPS = { read: "Read", write: "Write", flush: "Flush", compare_and_write: "
 export const TONES = { ok: "good", unknown: "warn", warning: "warn", critical: "bad" };
 const ROLES = { copying: "unfinished copy", incoming: "unfinished move" };
 const SOURCES = { filling: "data not all here yet", mounted: "mounted backup", "mounted-read-only": "mounted backup" };
-const OLD_DAEMON = "The daemon is of an older version: mount again to see this.";
 
 const hostName = (host) => name(host.name || `slot ${host.slot}`);
 export const hostKey = (host) => `${host.slot}/${host.incarnation}`;
@@ -118,7 +117,6 @@ function segment(kind, share) {
 }
 
 export function latency({ status, samples, events, pointed }, onPoint) {
-  if (!status.started_ms) return [el("div", "card dim", OLD_DAEMON)];
   const to = status.now_ms;
   const from = to - Math.min(HOUR_MS, Math.ceil((to - status.started_ms + 1) / 60_000) * 60_000);
   const all = [...samples, status.io_now].filter((sample) => sample?.time_ms >= from);
@@ -204,7 +202,7 @@ function treeRows(node, lines, allUses) {
 
 export function disks(model) {
   const { status, survey } = model;
-  if (!survey) return [empty(status.started_ms ? "Reading\u2026" : OLD_DAEMON)];
+  if (!survey) return [empty("Reading\u2026")];
   const allUses = uses(model);
   const rows = forest(survey.files).flatMap((node) => treeRows(node, [], allUses));
   const own = el("th", "number", "own data");
@@ -233,7 +231,7 @@ export function jobs({ status }) {
 }
 
 export function events({ status, events }) {
-  if (events.length === 0) return [empty(status.started_ms ? "None." : OLD_DAEMON)];
+  if (events.length === 0) return [empty("None.")];
   return [el("table", "", events.toReversed().map(({ time_ms, level, event, message, fields }) => {
     const subject = fields.name ?? fields.device ?? fields.hook ?? fields.why ?? fields.error;
     const row = el("tr", "",

@@ -84,7 +84,7 @@ impl Lives {
         let (mount, socket) = (format!("{}{host}", disk.volume), disk.socket());
         disk.guest = None;
         let export = format!("lunfs export nbd {mount}/{} --socket {socket}", disk.name);
-        let line = format!("[[ $(lunfs exports {mount}) = *{socket}* ]] || {export}");
+        let line = format!("[[ $(lunfs export list {mount}) = *{socket}* ]] || {export}");
         if self.site.expect(!disk.is_replica, &line)? {
             disk.guest = Some(Guest { host, client: Client::connect(socket.as_ref()) });
         }
@@ -203,7 +203,7 @@ impl Lives {
                 self.site.ok(&format!("chown {} {path}; sync {path}", image.owner))?;
             }
             1 => {
-                let off = if image.is_shared { "--off" } else { "" };
+                let off = if image.is_shared { "--undo" } else { "" };
                 image.is_shared ^=
                     self.site.expect(is_admitted, &format!("lunfs disk share {path} {off}"))?;
             }

@@ -26,7 +26,7 @@ END
 start() {
     virsh start "$1"
     grep 'libvirt-.* (enforce)' "/proc/$(cat "/run/libvirt/qemu/$1.pid")/attr/current"
-    lunfs exports --json | grep -o '"clients":[1-9]'
+    lunfs export list --json | grep -o '"clients":[1-9]'
     echo "enforced: $1"
 }
 

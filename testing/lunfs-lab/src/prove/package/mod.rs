@@ -8,7 +8,7 @@
 //! iSCSI, multipath and libvirt are stand-ins with the order of the release's own units. Each notes
 //! whether the volume was mounted when it started and stopped.
 //!
-//! Further systems of each release are upgraded from the released versions of lunfs, and under the
+//! Further systems of each release are upgraded from the last release of lunfs, and under the
 //! workloads of HA.
 
 pub mod apparmor;
@@ -31,7 +31,7 @@ use lunfs_harness::LoopDevice;
 use xtask::{package, root, shell};
 
 use super::{Measurement, Params};
-use crate::released::{LAST, V0_5};
+use crate::released::LAST;
 use container::Container;
 
 const RELEASES: [&str; 2] = ["bookworm", "trixie"];
@@ -79,15 +79,11 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let today = |revision| package::build(&root(), &binary, revision, &scratch);
     let (same, new) = (today(1)?, today(2)?);
     let last = package::build(&LAST.source(), &LAST.program(), 1, &scratch)?;
-    let v0_5 = package::build(&V0_5.source(), &V0_5.program(), 1, &scratch)?;
-    let parts: [(_, _, fn(&Bed) -> Result<Stalls>); 6] = [
+    let parts: [(_, _, fn(&Bed) -> Result<Stalls>); 4] = [
         ("life", &same, life_cycle),
         ("from-last", &last, upgrades::from_last),
         ("workloads-today", &same, workloads::upgrade),
         ("workloads-last", &last, workloads::upgrade),
-        // An agent of 0.5.0 can hang in the upgrade, unless postinst restarts it without ordering.
-        ("workloads-0.5", &v0_5, workloads::upgrade),
-        ("from-first", &last, upgrades::from_first),
     ];
     let (mut figures, mut passed) = (Vec::new(), true);
     for (release, (part, old, run)) in RELEASES.iter().flat_map(|it| parts.map(|part| (it, part))) {

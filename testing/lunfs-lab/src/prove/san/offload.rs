@@ -36,7 +36,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     let cluster = Cluster::mounted("san-offload", &params.san, 1)?;
     let (machine, array) = (cluster.bed.machine(1), cluster.bed.array_guest()?);
     let (_, [_, zeroes]) =
-        measure(machine, &format!("create {DIR}/a --size {BYTES} --format eager"))?;
+        measure(machine, &format!("create {DIR}/a --size {BYTES} --provision eager"))?;
     machine.shell().check(&format!(
         "cd {DIR}; dd if=/dev/urandom of=/tmp/part bs=1021k count=1 2>/dev/null
         for at in $(seq 0 15 255); do

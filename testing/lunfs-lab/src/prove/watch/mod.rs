@@ -66,7 +66,7 @@ fn create_disks(world: &World, host: &Host) -> Result<()> {
     fill("vms/db.raw", 5)?;
     lunfs("snapshot create vms/db.raw@tuesday")?;
     lunfs("clone vms/db.raw@tuesday vms/db-test.raw")?;
-    lunfs("disk create vms/archive.raw --size 3G --format lazy")?;
+    lunfs("disk create vms/archive.raw --size 3G --provision thick")?;
     let socket = world.path("export.sock");
     let mut export = world.lunfs(["export", "vhost-user-blk", "--socket"]);
     shell::output(export.arg(socket).arg(host.point.join("vms/db-test.raw"))).map(drop)
