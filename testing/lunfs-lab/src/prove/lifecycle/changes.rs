@@ -189,7 +189,9 @@ impl Lives {
     }
 
     pub fn delete(&mut self, disk: &mut Disk) -> Result<()> {
-        let (path, command) = (self.path(disk), ["rm", "lunfs disk delete"][self.below(2)]);
+        let path = self.path(disk);
+        let is_plain_rm = self.below(2) == 0 && disk.snapshots.is_empty() && !disk.is_replica;
+        let command = if is_plain_rm { "rm" } else { "lunfs disk delete" };
         let line = format!("{command} {path}; sync {}", &path[..2]);
         disk.is_deleted = !self.spares(disk) && self.site.expect(disk.guest.is_none(), &line)?;
         Ok(())
