@@ -288,20 +288,3 @@ fn inspect_examples_of_the_manual_work() {
     }
     assert_eq!(ran, 5);
 }
-
-#[test]
-fn new_volumes_have_subextents_unless_they_are_for_the_last_release() {
-    let fixture = Fixture::empty("compat");
-    let incompat = |image: &str| {
-        let mut bytes = vec![0; BLOCK];
-        let image = fs::File::open(fixture.0.join(image)).expect("the image");
-        image.read_exact_at(&mut bytes, 0).expect("a read");
-        Superblock::decode(&bytes, BlockNo(0)).expect("a superblock").incompat
-    };
-    run_ok(&fixture, &["format", "--size", "256M", "new.img"]);
-    run_ok(&fixture, &["format", "--size", "256M", "--compat", "0.3", "old.img"]);
-    assert_eq!((incompat("new.img"), incompat("old.img")), (169, 0));
-    run_ok(&fixture, &["format", "--size", "256M", "--compat", "0.6", "last.img"]);
-    assert_eq!(incompat("last.img"), 40);
-    assert_eq!(run_err(&fixture, &["format", "--size=1G", "--compat=0.2", "older.img"]).0, 2);
-}

@@ -127,7 +127,6 @@ fn cached_and_logged_writes_survive_the_daemon_in_their_order() {
 fn a_stream_of_first_writes_survives_the_daemon_and_keeps_the_data_ahead_of_it() {
     let fixture = Fixture::new("nbd-stream");
     let mut a = fixture.mount_with("a", &[("LUNFS_MOUNT_OPTIONS", "offload")]);
-    assert!(run_ok(&fixture, &["info", "a"]).contains("has no effect"));
     let socket = export(&fixture, &a, 64 * MIB, &[]);
     let mut client = Client::connect(&socket);
     client.write(0, 45 * MIB + 5, b"ahead").expect("a write");

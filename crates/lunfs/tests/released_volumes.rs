@@ -1,5 +1,5 @@
-//! Volumes written by released versions mount with all their contents, before and after an upgrade
-//! (volumes/README.md).
+//! Volumes written by released versions mount with all their contents, also if their migration is
+//! interrupted (volumes/README.md).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -11,11 +11,14 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _}
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use lunfs_harness::{Fixture, json, run_ok, stderr_of};
+use lunfs_format::Feature;
+use lunfs_harness::{Fixture, Host, json, run_ok, stderr_of, wait_until};
 use lunfs_needs::test_needs;
 use rustix::fs::{OFlags, SeekFrom, getxattr, listxattr, readlinkat, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
+
+use crate::upgrades::superblock_of;
 
 const PIECE: u64 = 64 << 10;
 /// Parallel readers: the first access to each file of a dead host waits for I/O.
@@ -207,6 +210,21 @@ fn assert_contents(fixture: &Fixture, volume: &Path, point: &Path) {
     assert!(missing.is_empty() && new.is_empty(), "missing: {missing:#?}, new: {new:#?}");
 }
 
+/// Each mount dies while it seals the slots for another feature. The core's tests cut the power at
+/// each write of a superblock.
+fn kill_each_step_of_the_migration(fixture: &Fixture) {
+    let has_begun = |feature: Feature| {
+        superblock_of(fixture).is_some_and(|now| now.upgrade() >= feature.begun())
+    };
+    let log = fixture.0.join("a.log");
+    for feature in Feature::ALL.into_iter().filter(|feature| !has_begun(*feature)) {
+        let paths = [Path::new("volume.img"), Path::new("a"), &log];
+        let mut host = Host::begin(fixture.command(&[]), "a", paths).expect("lunfs starts");
+        wait_until("the next step", || has_begun(feature));
+        host.kill();
+    }
+}
+
 fn compare(fixture: &Fixture, volume: &Path) {
     let image = fixture.0.join("volume.img");
     fs::remove_file(&image).expect("the fixture's image");
@@ -220,15 +238,12 @@ fn compare(fixture: &Fixture, volume: &Path) {
 
     let hosts = json(fixture, &["hosts", "volume.img"]);
     assert!(!hosts["hosts"].as_array().expect("a list").is_empty(), "dead hosts have left it");
-    let needs_upgrade = json(fixture, &["info", "volume.img"])["upgrade"] == "available";
-    if needs_upgrade {
+    if json(fixture, &["info", "volume.img"])["upgrade"] == "available" {
         assert!(fixture.refused(&["upgrade", "volume.img"]).contains("older version"));
     }
-    let a = fixture.mount("a");
-    assert_contents(fixture, volume, &a.point);
-    assert_eq!(json(fixture, &["upgrade", "a"])["changed"], needs_upgrade);
-    fixture.unmount(a);
+    kill_each_step_of_the_migration(fixture);
     let mut a = fixture.mount("a");
+    assert_eq!(json(fixture, &["info", "a"])["upgrade"], "complete");
     assert_contents(fixture, volume, &a.point);
     fs::write(a.point.join("new"), "a later version writes, too").expect("a file");
     run_ok(fixture, &["unmount", "a"]);

@@ -27,10 +27,8 @@ fn write_and_delete(fixture: &Fixture) -> usize {
 fn a_deleted_file_leaves_holes() {
     let fixture = Fixture::new("unmap");
     let _a = fixture.mount("a");
-    for fixed in ["nodiscard", "offload"] {
-        let refusal = fixture.refused(&["mount", "-o", &format!("remount,{fixed}"), "a"]);
-        assert!(refusal.contains(fixed), "{refusal}");
-    }
+    let refusal = fixture.refused(&["mount", "-o", "remount,nodiscard", "a"]);
+    assert!(refusal.contains("nodiscard"), "{refusal}");
     let before = write_and_delete(&fixture);
     wait_until("the image has shrunk", || image_bytes(&fixture) < before - SIZE * 3 / 4);
     assert!(run_ok(&fixture, &["info", "a"]).contains("given back"));

@@ -319,15 +319,6 @@ fn logs_of(volume: &str) -> Vec<fs::DirEntry> {
     logs.filter(|entry| entry.file_name().to_str().expect("UTF-8").starts_with(volume)).collect()
 }
 
-/// Renames a volume's unflushed-write logs to the names used by version 0.1.0.
-fn rename_logs_as_released(volume: &str) {
-    for entry in logs_of(volume) {
-        let name = entry.file_name().into_string().expect("UTF-8");
-        let released = name.rsplitn(3, '-').last().expect("it has parts");
-        fs::rename(entry.path(), entry.path().with_file_name(released)).expect("a name");
-    }
-}
-
 /// Regression: after its redo log was removed or hidden by a mount, a guest looked like a new one.
 /// It resumed without its unflushed writes, and its next flush succeeded.
 #[test_needs(fuse)]
@@ -382,54 +373,47 @@ fn unflushed_writes_are_not_replayed_onto_a_copy() {
     let fixture = Fixture::new("waiting-copy");
     let mut a = fixture.mount("a");
     disk(&a, "vm.raw", 8 * MIB);
-    let volume =
-        json(&fixture, &["info", "a"])["volume"].as_str().expect("its identity").to_owned();
     let exchange = || {
         for (from, to) in [("volume.img", "x"), ("copy.img", "volume.img"), ("x", "copy.img")] {
             fs::rename(fixture.0.join(from), fixture.0.join(to)).expect("another name");
         }
     };
-    for is_released in [false, true] {
-        run_ok(&fixture, &["unmount", "a"]);
-        a.wait_for_exit();
-        copy(&fixture, "volume.img", "copy.img");
-        drop(a);
-        a = fixture.mount("a");
-        let socket = export(&fixture, "a/vm.raw", &[]);
-        let mut guest = Guest::connect(&socket);
-        let acknowledged = [1 + u8::from(is_released); 8192];
-        guest.execute(WRITE, 2048, &acknowledged, 0).expect("a write");
-        kill_daemon(&fixture, &mut a);
-        guest.assert_disconnected();
-        if is_released {
-            rename_logs_as_released(&volume);
-        }
+    run_ok(&fixture, &["unmount", "a"]);
+    a.wait_for_exit();
+    copy(&fixture, "volume.img", "copy.img");
+    drop(a);
+    a = fixture.mount("a");
+    let socket = export(&fixture, "a/vm.raw", &[]);
+    let mut guest = Guest::connect(&socket);
+    let acknowledged = [1; 8192];
+    guest.execute(WRITE, 2048, &acknowledged, 0).expect("a write");
+    kill_daemon(&fixture, &mut a);
+    guest.assert_disconnected();
 
-        exchange();
-        drop(a);
-        a = fixture.mount("a");
-        run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "copy.sock"]);
-        let mut other = Client::connect(&fixture.0.join("copy.sock"));
-        let seen = other.read(2048 * 512, 8192).expect("a read");
-        assert!(seen != acknowledged, "it was written to the original");
-        other.write(0, 0, b"a change of the copy").expect("a write");
-        drop(other);
-        guest.assert_refused(&export(&fixture, "a/vm.raw", &[]));
-        run_ok(&fixture, &["unmount", "--force", "a"]);
-        a.wait_for_exit();
+    exchange();
+    drop(a);
+    a = fixture.mount("a");
+    run_ok(&fixture, &["export", "nbd", "a/vm.raw", "--socket", "copy.sock"]);
+    let mut other = Client::connect(&fixture.0.join("copy.sock"));
+    let seen = other.read(2048 * 512, 8192).expect("a read");
+    assert!(seen != acknowledged, "it was written to the original");
+    other.write(0, 0, b"a change of the copy").expect("a write");
+    drop(other);
+    guest.assert_refused(&export(&fixture, "a/vm.raw", &[]));
+    run_ok(&fixture, &["unmount", "--force", "a"]);
+    a.wait_for_exit();
 
-        exchange();
-        drop(a);
-        a = fixture.mount("a");
-        guest.reconnect(&export(&fixture, "a/vm.raw", &[]));
-        guest.execute(FLUSH, 0, b"", 0).expect("a flush");
-        assert!(
-            guest.execute(READ, 2048, b"", 8192).expect("a read") == acknowledged,
-            "acknowledged data"
-        );
-        drop(guest);
-        run_ok(&fixture, &["unexport", "--force", "a/vm.raw"]);
-    }
+    exchange();
+    drop(a);
+    let _a = fixture.mount("a");
+    guest.reconnect(&export(&fixture, "a/vm.raw", &[]));
+    guest.execute(FLUSH, 0, b"", 0).expect("a flush");
+    assert!(
+        guest.execute(READ, 2048, b"", 8192).expect("a read") == acknowledged,
+        "acknowledged data"
+    );
+    drop(guest);
+    run_ok(&fixture, &["unexport", "--force", "a/vm.raw"]);
 }
 
 /// Regression: a guest that an unmount had cut off resumed on a disk that had changed since.

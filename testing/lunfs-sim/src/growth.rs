@@ -42,8 +42,7 @@ impl Growth {
 /// Grows the volume when that is due, until some host has succeeded.
 pub async fn grow(world: Rc<World>, owner: Owner, volume: Rc<Volume>) {
     let Some((operations, bytes)) = world.growth.due.get() else { return };
-    let may_grow = || !world.upgrades.starts_old.get() || world.upgrades.is_done.get();
-    while world.operations() < operations || !may_grow() {
+    while world.operations() < operations {
         world.executor.sleep(20 * MILLISECOND).await;
     }
     if !world.growth.is_extended.replace(true) {

@@ -19,7 +19,7 @@ use crate::guests;
 use crate::lun::HostLun;
 use crate::lun::faults::{MILLISECOND, SECOND};
 use crate::sources::Network;
-use crate::upgrade::upgrade;
+use crate::upgrade::migrate;
 use crate::workload::{self, kernel::Kernel};
 use crate::world::{Death, Process, World};
 
@@ -54,7 +54,6 @@ pub fn identity(process: &Process, owner: Owner, has_parent: bool) -> Identity {
         run: process.run,
         boot: process.boot,
         machine: process.machine,
-        machine_id: [0; 16],
         pid: 1_000 + owner.0,
         pid_start: u64::from(owner.0),
         pid_namespace: 4_026_531_836,
@@ -124,6 +123,7 @@ async fn run_process(
     supervision: Rc<Supervision>,
 ) {
     let Some(volume) = mount(&world, owner, &process, has_parent).await else { return };
+    migrate(&world, owner, &volume).await;
     if supervision.with_workers.get() {
         let start = |work: LocalBoxFuture<'static, ()>| {
             process.working.set(process.working.get() + 1);
@@ -139,9 +139,6 @@ async fn run_process(
     }
     if world.growth.is_pending() {
         world.executor.spawn(owner, grow(Rc::clone(&world), owner, Rc::clone(&volume)));
-    }
-    if world.upgrades.is_pending() {
-        world.executor.spawn(owner, upgrade(Rc::clone(&world), owner, Rc::clone(&volume)));
     }
     if supervision.visits.get() > 0 {
         supervision.visits.set(supervision.visits.get() - 1);

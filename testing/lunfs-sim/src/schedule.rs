@@ -164,13 +164,8 @@ impl Run<'_> {
         }
         world.corrupts_reads.set(self.parameters.mode == Mode::Corrupting);
         world.lun.is_thin.set(SeededRng::stream(self.parameters.world.seed, "thin").percent(50));
-        // A volume has no flush logs before its upgrade.
-        if !self.parameters.guests.is_some_and(|guests| guests.has_databases()) {
-            world.upgrades.draw(self.parameters.world.seed, self.parameters.operations_max);
-        }
-        if !world.upgrades.starts_old.get() || world.upgrades.is_pending() {
-            world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
-        }
+        world.upgrades.draw(self.parameters.world.seed);
+        world.growth.draw(self.parameters.world.seed, self.parameters.operations_max);
         if !format(world, self.parameters.timing, self.parameters.slots) {
             return false;
         }

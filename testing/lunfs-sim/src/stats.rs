@@ -29,7 +29,7 @@ stats! {
     mounts_refused,
     /// Clean unmounts.
     unmounts,
-    /// Upgrades of the volume that reported success.
+    /// Volumes that were migrated.
     upgrades,
     /// Growths of the volume that reported success.
     growths,

@@ -104,7 +104,7 @@ fn is_in_repository(file: &Path) -> Result<bool> {
 /// Why the state of a disk does not admit it to the archive.
 fn refusal(disk: &Disk) -> Result<Option<&'static str>> {
     let Err(error) = disk.check(Operation::Archive) else {
-        let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
+        let features = disk.call(request::Info)?.properties.features;
         require!(
             features.iter().any(|feature| feature == "subextents"),
             Unsupported,

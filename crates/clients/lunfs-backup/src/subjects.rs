@@ -99,7 +99,7 @@ fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<St
         machine = machine.or(points::last(&disk)?.and_then(|point| point.machine));
         // A shared disk may have other writers than its VM.
         let found = disk.call(request::Disk { path: disk.path(), space: false })?;
-        is_written |= found.writer.flatten().is_some() && found.multi_writer != Some(true);
+        is_written |= found.writer.is_some() && !found.multi_writer;
     }
     let is_replication = *kind == Routine::Replication;
     if is_standby && is_replication {

@@ -244,7 +244,7 @@ impl Disk {
     pub fn is_anchored(&self) -> Result<bool> {
         match self.call(request::Disk { path: self.path(), space: false }) {
             Err(error) if is_no_disk(&error) => Ok(false),
-            found => Ok(found?.anchored == Some(true)),
+            found => Ok(found?.anchored),
         }
     }
 

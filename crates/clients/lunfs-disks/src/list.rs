@@ -109,7 +109,7 @@ pub fn to_back_up(dir: &resolve::Directory) -> Result<(BTreeSet<PathBuf>, bool)>
     // One that cannot be examined stays, so that its error is reported with the others.
     let wanted = disks.iter().filter(|disk| disk.usage.as_ref().is_none_or(is_whole));
     let (anchored, wanted): (Vec<_>, Vec<_>) =
-        wanted.partition(|disk| disk.usage.as_ref().is_some_and(|it| it.anchored == Some(true)));
+        wanted.partition(|disk| disk.usage.as_ref().is_some_and(|it| it.anchored));
     anchored.iter().for_each(|disk| errln!("{} is {ANCHORED}", disk.path));
     Ok((wanted.into_iter().filter_map(name_of).collect(), is_complete))
 }

@@ -107,7 +107,7 @@ fn obstacles_on_any_host() -> impl Iterator<Item = Condition> {
 
 /// The host other than `own` that alone uses a disk.
 pub fn other_user(disk: &Disk, own: &str) -> Result<Option<String>> {
-    let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
+    let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer;
     let mut users = match writer {
         Some(other) if other != own => vec![other],
         _ => match disk.check(Operation::Move) {

@@ -120,7 +120,7 @@ impl Entry {
     fn read_disk(&mut self, member: &Member, disk: reply::Disk) -> Result<()> {
         self.item.size = disk.allocated + disk.kept.unwrap_or(0);
         self.item.growth = disk.shared_max.unwrap_or(0);
-        self.writer = disk.writer.flatten();
+        self.writer = disk.writer;
         self.kind = match disk.role {
             Some(RoleKind::Moved) => Kind::Original,
             Some(RoleKind::Incoming) => {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::wait::poll;
 use lunfs_rules::ha::lock::{Mode, Outcome, Record};
-use lunfs_rules::ha::records::{KNOWS_CATALOG, Report, Table, Workload};
+use lunfs_rules::ha::records::{Table, Workload};
 use lunfs_rules::ha::rehoming::{NewHome, RehomingStep, steps};
 use lunfs_rules::ha::view::View;
 use lunfs_sys::text::{decode, encode};
@@ -85,22 +85,9 @@ pub fn begin(old: &Site, new: &Site) -> Result<()> {
     })
 }
 
-/// Fails unless all machines can follow a move. The hook of 0.4.0 starts a workload without a lock
-/// once that has left its table.
+/// Fails unless all machines can follow a move.
 fn ensure_machines_follow(old: &Site, new: &Site) -> Result<()> {
     let (ours, theirs) = (view::read(old)?, view::read(new)?);
-    // The view leaves out a report that cannot be read, which may be that of such an agent.
-    if let Some(reports) = old.find::<Report>()? {
-        for name in reports.names()? {
-            let Report { host, version, .. } = reports.read(&name)?;
-            require!(
-                host.is_empty() || version >= KNOWS_CATALOG,
-                Unsupported,
-                "host {host} has an older agent: upgrade it, or `lunfs ha forget` it; nothing was \
-                 done"
-            );
-        }
-    }
     let agents = |view: &View| view.reports.iter().filter(|report| view.is_current(report)).count();
     let (before, after, point) = (agents(&ours), agents(&theirs), new.point.display());
     require!(

@@ -402,7 +402,7 @@ fn free_space(point: &str) -> String {
 }
 
 fn of_exports(point: &str, exports: &[Export]) -> Option<Problem> {
-    let waiting = exports.iter().filter(|export| export.waits_for_space == Some(true));
+    let waiting = exports.iter().filter(|export| export.waits_for_space);
     let names = waiting.map(|export| export.path.as_deref().unwrap_or(&export.socket));
     let names = names.collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| {
@@ -437,9 +437,7 @@ fn of_lagging_space(watch: &Status) -> Option<Problem> {
 }
 
 fn of_version(point: &str, mount: &MountState) -> Option<Problem> {
-    // Daemons without this key were released before this command.
-    let is_old = mount.program_replaced != Some(false);
-    is_old.then(|| {
+    mount.program_replaced.then(|| {
         Level::Warning.problem(
             "daemon_outdated",
             "its daemon runs an older program than the installed one",

@@ -18,7 +18,7 @@ pub fn examine(facts: &Facts) -> Vec<Problem> {
 }
 
 fn of_pages(facts: &Facts) -> Option<Problem> {
-    let is_needed = facts.exports.iter().any(|export| export.needs_huge_pages == Some(true));
+    let is_needed = facts.exports.iter().any(|export| export.needs_huge_pages);
     (is_needed && facts.lacks_shared_huge_pages).then(|| {
         Level::Warning.problem(
             "small_pages",

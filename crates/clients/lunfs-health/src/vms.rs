@@ -73,11 +73,10 @@ struct Sighting<'s> {
     vm: &'s KnownVm,
 }
 
-fn hosts_of(report: &Report) -> impl Iterator<Item = (&str, bool)> {
+fn hosts_of(report: &Report) -> impl Iterator<Item = &str> {
     let hosts = report.facts().into_iter().flat_map(|facts| &facts.hosts);
     let live = hosts.filter(|host| host.state == HostState::Live);
-    live.filter_map(|host| host.heartbeat.as_ref())
-        .map(|host| (&*host.name, host.manages_sockets == Some(true)))
+    live.filter_map(|host| host.heartbeat.as_ref()).map(|host| &*host.name)
 }
 
 /// The definitions of all machines, each machine once.
@@ -88,7 +87,7 @@ fn sightings<'s>(reports: &'s [Report], survey: &'s Survey, is_fresh: bool) -> V
     for (point, census) in survey.others.iter().filter(|(_, census)| !own.contains(&&*census.host))
     {
         let Some(report) = reports.iter().find(|report| report.point == *point) else { continue };
-        let is_live = hosts_of(report).any(|(host, _)| host == census.host);
+        let is_live = hosts_of(report).any(|host| host == census.host);
         // The copy of a volume has old records.
         if is_live || !machines.contains_key(&*census.host) {
             machines.insert(&*census.host, (is_live && is_fresh, &census.vms));
@@ -166,15 +165,9 @@ impl VmRow {
     }
 }
 
-fn notes(reports: &[Report], survey: &Survey, now_ms: u64) -> Vec<String> {
+fn notes(survey: &Survey, now_ms: u64) -> Vec<String> {
     let mut notes =
         Vec::from_iter(survey.failures.iter().map(|why| format!("VMs may be missing: {why}")));
-    let hosts = Vec::from_iter(reports.iter().flat_map(hosts_of));
-    let older =
-        BTreeSet::from_iter(hosts.iter().filter(|(_, is_new)| !is_new).map(|(host, _)| host));
-    notes.extend(older.into_iter().map(|host| {
-        format!("{host} runs a lunfs before 0.7.0, so its unprotected VMs are not known")
-    }));
     let age_ms = now_ms.saturating_sub(survey.read_ms);
     let cure = "`lunfs vm list` as root and lunfs-vms.timer read it";
     match survey.read_ms {
@@ -251,5 +244,5 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
         }
     }
     vms.sort_by(|one, other| one.name.cmp(&other.name));
-    VmTable { vms, vm_notes: notes(reports, survey, now_ms) }
+    VmTable { vms, vm_notes: notes(survey, now_ms) }
 }

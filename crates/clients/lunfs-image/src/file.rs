@@ -210,7 +210,7 @@ fn changed(found: &Statx) -> (i64, i64) {
 fn is_raw(file: &File, found: &PathHandle, is_disk: IsDisk) -> Result<bool> {
     match fgetxattr(file, RAW_XATTR, &mut [0; 16]) {
         Ok(_) | Err(Errno::RANGE) => Ok(true),
-        // Older daemons report the attribute for plain files only.
+        // A disk of a marked directory has none, but a guest may have written it all the same.
         Err(Errno::NODATA) => is_disk(found.name()),
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM | Errno::ACCESS) => Ok(false),
         Err(e) => Err(e).with_context(|| format!("cannot access {}", found.display())),

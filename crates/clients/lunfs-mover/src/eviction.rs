@@ -70,10 +70,9 @@ impl Contender {
         // One that stays has no effect.
         drop(replica.set_xattr(EVICT_XATTR, None));
         match self {
-            Contender::Promotion if is_busy(&started) => started.context(
-                "nothing was done: try again. If a receiver of 0.6.0 waits for a dead sender, \
-                 kill its process first",
-            ),
+            Contender::Promotion if is_busy(&started) => {
+                started.context("nothing was done: try again")
+            }
             _ => started,
         }
     }

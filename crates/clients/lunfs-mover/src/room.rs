@@ -81,7 +81,7 @@ fn still_to_arrive(mount: &Mount) -> Result<u64> {
 impl Room {
     /// The space on the volume of a disk, which need not exist yet.
     pub fn of(disk: &Disk) -> Result<Room> {
-        let features = disk.call(request::Info)?.properties.features.unwrap_or_default();
+        let features = disk.call(request::Info)?.properties.features;
         let splits = features.iter().any(|feature| feature == "subextents");
         let blocks = if splits { 1 } else { EXTENT_BLOCKS };
         let unit = u64::from(blocks) * BLOCK as u64;

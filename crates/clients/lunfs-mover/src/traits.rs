@@ -119,7 +119,7 @@ pub(crate) fn set_modified(disk: &Disk, time: (i64, u32)) -> Result<()> {
 /// Whether a disk is thick, and has all its space.
 pub(crate) fn is_allocated(disk: &Disk) -> Result<bool> {
     let found = disk.call(request::Disk { path: disk.path(), space: false })?;
-    Ok(found.thick == Some(true) && found.allocated >= found.size)
+    Ok(found.thick && found.allocated >= found.size)
 }
 
 /// Gives a thick disk its space. With snapshots that takes its size again, so then only if its
@@ -128,7 +128,7 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
     let describe = || disk.call(request::Disk { path: disk.path(), space: false });
     let allocate = || {
         let found = describe()?;
-        if found.thick != Some(true) {
+        if !found.thick {
             return Ok(());
         }
         require!(
@@ -144,7 +144,7 @@ pub fn allocate(disk: &Disk, was_allocated: bool) -> Option<String> {
             Room::of(disk)?.ensure(found.size - found.allocated)?;
             run_job(disk, request::StartProvision { path: disk.path(), thick: true })?;
             // Otherwise a guest has written meanwhile.
-            if found.writer.flatten().is_none() {
+            if found.writer.is_none() {
                 set_modified(disk, before)?;
             }
         }
@@ -180,7 +180,7 @@ pub fn stay_thick(disk: &Disk) -> Result<()> {
     let before = modified(disk)?;
     run_job(disk, request::StartProvision { path: disk.path(), thick: true })?;
     // Otherwise a guest has written meanwhile.
-    if found.writer.flatten().is_none() { set_modified(disk, before) } else { Ok(()) }
+    if found.writer.is_none() { set_modified(disk, before) } else { Ok(()) }
 }
 
 /// Like [`stay_thick`], once a routine has deleted its older snapshot. Returns a warning if the

@@ -48,7 +48,7 @@ impl Copies {
 /// growth would lose a journal in the new space.
 pub fn ensure_may_grow(superblock: &Superblock) -> Result<()> {
     let why = "version 0.3.0 can still mount this volume, and cannot follow a growth; nothing was \
-               changed. Run `lunfs upgrade` first";
+               changed. Mount it, or run `lunfs upgrade` first";
     if superblock.has_subextents() { Ok(()) } else { Err(Error::new(Kind::Invalid, why)) }
 }
 

@@ -50,7 +50,7 @@ pub(crate) enum Placement {
 pub(crate) struct Layout {
     /// The size of the file.
     pub size: u64,
-    /// Its entries may have subextents.
+    /// Its entries may have subextents, as those of a plain file may not.
     pub may_split: bool,
     pub has_backing: bool,
     /// The write continues a stream that has filled an extent.

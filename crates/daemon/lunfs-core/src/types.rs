@@ -256,9 +256,6 @@ pub struct Identity {
     /// Distinguishes this machine from others, including its clones. Never written to the LUN:
     /// slots contain `machine_on`.
     pub machine: [u8; 16],
-    /// The plain machine id, which hosts of version 0.1.0 use; zero if unknown. Written to the
-    /// slot only while such a host runs on this machine.
-    pub machine_id: [u8; 16],
     /// Process id in its pid namespace.
     pub pid: u32,
     /// Start time of the process in clock ticks since boot.

@@ -1,16 +1,18 @@
-//! Gives a volume the features that it lacks, mounted or not. Steps 2 to 4 run for each in turn.
+//! Gives a volume the features that it lacks, mounted or not. A writable mount *migrates* it to
+//! those of the last release; later ones wait for `lunfs upgrade`. The steps run for each feature.
 //!
 //! | | step | crash right after it |
 //! |---|---|---|
 //! | 1 | refuse if a slot has an older host | nothing was changed |
 //! | 2 | second superblock, then first: begun | older versions mount until both are written |
-//! | 3 | shut out older hosts (membership/upgrade.rs) | this version mounts, without the feature |
+//! | 3 | shut out older hosts (membership/upgrade.rs) | the next mount or upgrade repeats this |
 //! | 4 | second superblock, then first: complete | hosts follow the first copy |
 //!
 //! Invariants:
 //! - R27: a copy says complete only after both have said begun, and step 3 has followed.
 //! - The state in a copy never falls, and nothing else in it changes. So the upgrade can be
 //!   repeated from any step, also by two hosts at once.
+//! - No map changes before the migration: callers await it, and merges do not start.
 
 use lunfs_format::{BlockNo, Feature, SUPERBLOCK_COPIES, Upgrade};
 
@@ -22,6 +24,7 @@ use crate::membership::upgrade::{ensure_no_older_host, seal_unmounted};
 use crate::superblocks::Copies;
 use crate::types::{Boxed, Identity};
 use crate::volume::Volume;
+use crate::waits::waiting_for;
 
 impl Copies {
     /// The features that either copy lacks, oldest first.
@@ -40,25 +43,48 @@ impl Copies {
 }
 
 impl Volume {
-    /// Upgrades the volume while other hosts use it. Returns `false` if it was up to date.
+    /// Recovers the dead hosts of older versions, and adds the features that all writes rely on.
+    /// A read-only mount changes nothing. The caller polls `serve`, and admits no user until then.
     ///
     /// # Errors
     /// `Busy`: the message names the hosts in the way. It can be repeated after any error.
+    pub fn migrate(&self) -> Boxed<'_, Result<()>> {
+        Box::pin(async move {
+            if self.members.options.read_only || self.members.is_migrated() {
+                return Ok(());
+            }
+            let _operation = self.lifecycle.operation()?;
+            self.members.recover_older_hosts().await?;
+            let _wait = waiting_for("the volume to get the features of this version");
+            self.add_features(Feature::REQUIRED).await.map(drop)
+        })
+    }
+
+    /// Upgrades the volume while other hosts use it. Returns `false` if it was up to date.
+    ///
+    /// # Errors
+    /// As for [`Volume::migrate`].
     pub fn upgrade(&self) -> Boxed<'_, Result<bool>> {
         Box::pin(async move {
             self.members.options.ensure_writable()?;
             let _operation = self.lifecycle.operation()?;
-            let missing = self.read_copies().await?.missing();
-            for feature in &missing {
-                self.members.ensure_no_older_host().await?;
-                self.advance_upgrade(feature.begun()).await?;
-                self.members.shut_out_older_hosts(*feature).await?;
-                self.advance_upgrade(feature.complete()).await?;
-            }
-            // This host may not have noticed the upgrade of another yet.
-            self.advance_upgrade(Upgrade::Complete).await?;
-            Ok(!missing.is_empty())
+            self.add_features(Feature::NEWEST).await
         })
+    }
+
+    /// Returns whether one up to `last` was missing.
+    async fn add_features(&self, last: Feature) -> Result<bool> {
+        let mut missing = self.read_copies().await?.missing();
+        missing.retain(|feature| *feature <= last);
+        for feature in &missing {
+            self.members.ensure_no_older_host().await?;
+            self.advance_upgrade(feature.begun()).await?;
+            self.members.shut_out_older_hosts(*feature).await?;
+            self.advance_upgrade(feature.complete()).await?;
+        }
+        // This host may not have noticed the upgrade of another yet.
+        self.advance_upgrade(last.complete()).await?;
+        Ok(!missing.is_empty())
     }
 
     async fn advance_upgrade(&self, state: Upgrade) -> Result<()> {

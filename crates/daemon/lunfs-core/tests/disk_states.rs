@@ -102,7 +102,6 @@ async fn enter(
         Locked => lock(5).await?,
         OpenHere => a.files.open(d, Access::Read).await.map(drop)?,
         Repaired | Damaged => unreachable!("the daemon adds these"),
-        OlderVm => unreachable!("this version takes no such locks"),
     }
     Ok(&[Ordinary])
 }
@@ -189,7 +188,7 @@ fn try_pair(condition: Condition, operation: Operation) {
 /// disk of a running VM.
 #[test]
 fn every_state_admits_the_operations_that_the_manual_says() {
-    for condition in Condition::ALL.iter().filter(|it| ![OlderVm, Repaired, Damaged].contains(it)) {
+    for condition in Condition::ALL.iter().filter(|it| ![Repaired, Damaged].contains(it)) {
         Operation::ALL.iter().for_each(|operation| try_pair(*condition, *operation));
     }
 }

@@ -457,15 +457,10 @@ fn a_log_is_given_back_when_it_is_idle_and_when_space_is_short() {
 }
 
 #[test]
-fn only_a_disk_that_flushes_often_on_an_upgraded_volume_gets_a_log() {
-    for (is_upgraded, blocks, pause, gets_log) in [
-        (true, 32, 100, true),
-        (true, 32, 1100, false),
-        (true, 0, 100, false),
-        (false, 32, 100, false),
-    ] {
+fn only_a_disk_that_flushes_often_gets_a_log() {
+    for (blocks, pause, gets_log) in [(32, 100, true), (32, 1100, false), (0, 100, false)] {
         on_lun(64 * MIB, async |env, _| {
-            mkfs_as(env, is_upgraded).await;
+            mkfs(env).await;
             on_two_hosts(env, async |host, _| {
                 host.inodes.limit_flush_logs(FlushLogLimits { blocks, ..LIMITS });
                 assert_eq!(host.inodes.permits_flush_logs(), blocks > 0);

@@ -5,10 +5,8 @@ use std::rc::Rc;
 
 use futures_util::future::{join, select};
 use lunfs_core::env::Env;
-use lunfs_core::{Identity, Kind, StopReason, Volume, grow_unmounted, read_superblock};
-use lunfs_format::{
-    BLOCK, Heartbeat, HeartbeatState, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, kind,
-};
+use lunfs_core::{Identity, Kind, StopReason, Volume, grow_unmounted};
+use lunfs_format::{BLOCK, SUPERBLOCK_COPIES, Superblock, kind};
 
 use crate::support::disks::*;
 use crate::support::*;
@@ -95,47 +93,6 @@ fn a_machine_that_has_not_rescanned_is_named_and_nothing_is_written() {
 }
 
 #[test]
-fn a_host_of_an_older_version_is_named() {
-    on_extended_lun(async |bed| {
-        let (sb, lun) = (read_superblock(&bed.envs[0]).await.expect("superblock"), &bed.paths[0]);
-        let a = mount(&bed.envs[0], "a").await;
-        served(&[&a], async {
-            let at = sb.geometry().slot_offset(SlotNo(9));
-            let free =
-                Heartbeat::decode(&lun.get(at, SECTOR), sb.volume, SlotNo(9)).expect("a slot");
-            assert!(bed.envs[0].fence.acquire_liveness_lock(SlotNo(9)).expect("a lock"));
-            let (state, name) = (HeartbeatState::Live, "old".to_owned());
-            let beat = async {
-                for counter in 1.. {
-                    let old = Heartbeat {
-                        state,
-                        name: name.clone(),
-                        timing: sb.timing,
-                        counter,
-                        nonce: counter,
-                        ..free.clone()
-                    };
-                    lun.put(at, &old.encode(sb.volume)[..]);
-                    sleep(&bed.envs[0], 200).await;
-                }
-            };
-            let refused = async { a.grow(None).await.expect_err("it waits").what };
-            let why = served_by(beat, refused).await;
-            assert!(why.contains("\"old\" (slot 9) runs an older version"), "{why}");
-        })
-        .await;
-        assert_eq!(bed.sizes(), [SMALL; 2]);
-    });
-}
-
-async fn served_by<T>(service: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
-    match select(Box::pin(service), Box::pin(work)).await {
-        futures_util::future::Either::Left(_) => panic!("the service has ended"),
-        futures_util::future::Either::Right((done, _)) => done,
-    }
-}
-
-#[test]
 fn an_announcement_that_a_host_cannot_read_is_withdrawn() {
     on_extended_lun(async |bed| {
         bed.on_both(async |a, _| {
@@ -196,7 +153,7 @@ fn a_host_whose_device_shrinks_stops_and_cannot_mount_again() {
 fn a_volume_that_older_versions_can_mount_grows_only_after_its_upgrade() {
     on_extended_lun(async |bed| {
         bed.paths[0].hide_end(LARGE - SMALL);
-        mkfs_as(&bed.envs[0], false).await;
+        mkfs_as(&bed.envs[0], lunfs_format::Upgrade::Original).await;
         bed.paths[0].hide_end(0);
         let unmounted = grow_unmounted(&bed.envs[0], None, &Identity::default(), false).await;
         bed.on_both(async |a, _| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::*;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, Kind, MountOptions, Result, Volume};
-use lunfs_format::{BLOCK, Heartbeat, HeartbeatState, JOURNAL_ORPHANS, SECTOR, SlotNo};
+use lunfs_format::{BLOCK, Heartbeat, JOURNAL_ORPHANS, SECTOR, SlotNo};
 use lunfs_testkit::MemoryFence;
 
 /// Mounts with different boot and machine ids.
@@ -240,64 +240,6 @@ fn a_mount_without_room_for_a_journal_fails_promptly() {
             let refused = within(env, 24_000 + 15_000, lunfs_testkit::mount(env, "b")).await;
             assert_eq!(refused.map(drop).expect_err("no room for a journal").kind, Kind::NoSpace);
             lun.clear_rules();
-        })
-        .await;
-    });
-}
-
-/// Version 0.1.0 fences and recovers only hosts that show the plain machine id. The locks of a
-/// dead host that showed the hash were never released, and their waiters could not be killed.
-#[test]
-fn slots_show_the_plain_machine_id_only_while_version_0_1_is_live() {
-    const ID: [u8; 16] = [5; 16];
-    let World { env, time, lun } = world();
-    let mount = async |name: &str, run: u8| {
-        let identity = Identity { run: [run; 16], machine_id: ID, ..Identity::default() };
-        let options = MountOptions {
-            name: name.into(),
-            read_only: false,
-            machines: lunfs_core::Machines::Several,
-            identity,
-        };
-        Volume::mount(env.clone(), options).await.expect("mount")
-    };
-    block_on(&time, async {
-        mkfs(&env).await;
-        let a = mount("a", 1).await;
-        let (of, geometry) = (a.superblock().volume, a.superblock().geometry());
-        let slot = |number| {
-            let bytes = lun.get(geometry.slot_offset(SlotNo(number)), SECTOR);
-            Heartbeat::decode(&bytes, of, SlotNo(number)).expect("decode")
-        };
-        let put = |heartbeat: &Heartbeat| {
-            lun.put(geometry.slot_offset(heartbeat.slot), &heartbeat.encode(of)[..]);
-        };
-        let show = |numbers: &[u32]| numbers.iter().all(|number| slot(*number).machine == ID);
-        while_serving(a.serve(), async {
-            let b = mount("b", 2).await;
-            while_serving(b.serve(), async {
-                sleep(&env, 8_000).await;
-                assert!(!show(&[0]) && !show(&[1]), "no such host is there");
-
-                let free = slot(2);
-                let state = HeartbeatState::Live;
-                let (run, timing) = ([7; 16], slot(0).timing);
-                assert!(env.fence.acquire_liveness_lock(SlotNo(2)).expect("liveness lock"));
-                put(&Heartbeat { state, machine: ID, run, timing, ..free.clone() });
-                // Shorter than the silence that leads to fencing.
-                sleep(&env, 8_000).await;
-                assert!(show(&[0, 1]), "it must be able to fence both");
-                let c = mount("c", 3).await;
-                assert!(show(&[3]), "from the first heartbeat");
-                then_unmount(&c, async {}).await;
-
-                // The old host unmounts. The other two must not mistake each other for an old host.
-                put(&free);
-                env.fence.release_liveness_lock(SlotNo(2));
-                sleep(&env, 8_000).await;
-                assert!(!show(&[0]) && !show(&[1]), "the id says which machine it is");
-            })
-            .await;
         })
         .await;
     });

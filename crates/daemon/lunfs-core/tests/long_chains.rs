@@ -195,7 +195,7 @@ fn a_read_loads_at_most_twice_the_maps_that_it_needs() {
 #[test]
 fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
     on_lun(2048 * MIB, async |env, lun| {
-        mkfs_as(env, false).await;
+        mkfs(env).await;
         let a = mount(env, "a").await;
         // The write that precedes snapshot `n`.
         let write = |n: u64| ((1 + n * 7 % 50) * EXTENT + n % 3 * BLOCK_SIZE, [n as u8; 700]);

@@ -29,32 +29,30 @@ async fn changes(v: &Volume, disk: FileId, since: &str) -> Vec<Change> {
 
 #[test]
 fn a_mend_reaches_the_heirs_of_a_snapshot_on_all_hosts_and_no_older_one() {
-    for subextents in [false, true] {
-        on_lun(512 * MIB, async |env, _| {
-            mkfs_as(env, subextents).await;
-            on_two_hosts(env, async |a, b| {
-                let d = disk(a, "d", EXTENT + 1000).await;
-                put(a, d, 0, &pattern(LEN, 1)).await;
-                for name in ["older", "s", "later"] {
-                    a.disks.snapshot(d, name.as_bytes()).await.expect("snapshot");
-                }
-                let c = clone(a, d, Some("s"), "c").await;
-                b.files.open(c, Access::Write).await.expect("open");
-                put(b, c, 0, &[7; 4096]).await;
-                assert_eq!(mend(a, d, "s", 4096, &[1; LEN]).await, Err(Kind::Invalid));
-                assert_eq!(mend(a, d, "s", EXTENT, &[9; 1000]).await, Ok(2));
-                for data in [pattern(LEN, 2), vec![0; LEN], pattern(LEN, 3)] {
-                    assert_eq!(mend(a, d, "s", 0, &data).await, Ok(2));
-                    assert!(bytes(a, d).await == [&data[..], &[9; 1000]].concat());
-                    assert!(bytes(b, c).await == [&[7; 4096], &data[4096..], &[9; 1000]].concat());
-                    assert!(first_extent(a, d, "later").await == data);
-                    assert!(first_extent(a, d, "older").await == pattern(LEN, 1));
-                }
-            })
-            .await;
-            check_clean(env).await;
-        });
-    }
+    on_lun(512 * MIB, async |env, _| {
+        mkfs(env).await;
+        on_two_hosts(env, async |a, b| {
+            let d = disk(a, "d", EXTENT + 1000).await;
+            put(a, d, 0, &pattern(LEN, 1)).await;
+            for name in ["older", "s", "later"] {
+                a.disks.snapshot(d, name.as_bytes()).await.expect("snapshot");
+            }
+            let c = clone(a, d, Some("s"), "c").await;
+            b.files.open(c, Access::Write).await.expect("open");
+            put(b, c, 0, &[7; 4096]).await;
+            assert_eq!(mend(a, d, "s", 4096, &[1; LEN]).await, Err(Kind::Invalid));
+            assert_eq!(mend(a, d, "s", EXTENT, &[9; 1000]).await, Ok(2));
+            for data in [pattern(LEN, 2), vec![0; LEN], pattern(LEN, 3)] {
+                assert_eq!(mend(a, d, "s", 0, &data).await, Ok(2));
+                assert!(bytes(a, d).await == [&data[..], &[9; 1000]].concat());
+                assert!(bytes(b, c).await == [&[7; 4096], &data[4096..], &[9; 1000]].concat());
+                assert!(first_extent(a, d, "later").await == data);
+                assert!(first_extent(a, d, "older").await == pattern(LEN, 1));
+            }
+        })
+        .await;
+        check_clean(env).await;
+    });
 }
 
 #[test]

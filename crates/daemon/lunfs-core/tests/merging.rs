@@ -157,7 +157,7 @@ fn a_random_history_with_merges_matches_the_model() {
     let mut merged = 0;
     for seed in 0..seeds.unwrap_or(4) {
         on_lun(1024 * MIB, async |env, _| {
-            mkfs_as(env, seed % 4 > 0).await;
+            mkfs(env).await;
             on_two_hosts(env, async |a, b| {
                 let mut rng = Rng::with_seed(seed);
                 let id = disk(a, "d", 4 * EXTENT).await;

@@ -255,27 +255,6 @@ fn an_entry_stays_if_the_header_cannot_drop_it() {
     assert!(!log.divert_direct_write(0, 4096) && offsets_now(&dir).is_empty());
 }
 
-/// A log as version 0.5.0 leaves it, with a durable, a failed, a valid and a torn entry.
-#[test]
-fn the_log_of_an_older_daemon_is_replayed() {
-    let dir = LogDir::new();
-    drop(dir.serving());
-    let file = dir.machine.open_log(Path::new("f"), Open::Locked).unwrap().unwrap();
-    let seal = u64::from_le_bytes([9; 8]);
-    let entry = |sequence: u64, kind: u64, at: u64| {
-        let fields = [sequence ^ seal, kind, at, 4].map(u64::to_le_bytes);
-        [fields.as_flattened(), b"data", &fields[0]].concat()
-    };
-    let entries = [entry(1, 0, 100), entry(2, 1 << 8, 200), entry(3, 0, 300), entry(4, 0, 400)];
-    file.write(4096, entries.concat().split_last().unwrap().1).unwrap();
-    file.write(8, &2u64.to_le_bytes()).unwrap();
-    drop(file);
-    assert_eq!(
-        dir.daemon().lock_dead_log(Some(GUEST)).unwrap().unwrap().changes,
-        [change(300, b"data")]
-    );
-}
-
 /// A write had failed on a full volume. The next daemon kept replaying it, so the VM could neither
 /// read nor discard.
 #[test]

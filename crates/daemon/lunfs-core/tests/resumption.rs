@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::{Either, join, select};
 use lunfs_core::env::Env;
 use lunfs_core::export::Refusal;
-use lunfs_core::export::machine::Open;
 use lunfs_core::{Access, Fallocate, FileId, Kind, SetAttr, Volume};
 use lunfs_testkit::MemoryMachine;
 
@@ -501,24 +500,4 @@ fn a_guest_that_had_its_file_alone_is_not_admitted_through_a_shared_export() {
         site.change(&site.other, Way::Write).await;
         assert!(!site.guest_resumes(true).await);
     });
-}
-
-#[test]
-fn the_log_of_an_older_daemon_is_replayed_unless_a_client_has_written_since() {
-    for is_written in [false, true] {
-        with_site(PlainFile, async |site| {
-            site.guest_writes(false, Crash, async |_| {}).await;
-            site.other.files.remove_xattr(site.id, b"trusted.lunfs-clients").await.expect("listed");
-            let log = site.machine.seen_by(Rc::new(())).open_log(Path::new(LOG), Open::Locked);
-            // The field of the header that says that there is a listing.
-            log.unwrap().unwrap().write(8 * (4 + 2 * 62), &[0; 8]).unwrap();
-            let export = Export::new(&site.other, &site.machine, site.id, true).await;
-            assert!(export.admits(2).await);
-            if is_written {
-                export.write(0, &[2; BLOCK]).await;
-            }
-            let found = (site.guest_resumes(false).await, site.blocks().await);
-            assert_eq!(found, if is_written { (false, [2]) } else { (true, [1]) });
-        });
-    }
 }

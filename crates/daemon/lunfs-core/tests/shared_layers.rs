@@ -13,14 +13,12 @@ use crate::support::*;
 const SIZE: u64 = 4 * MIB;
 const BLOCKS: u64 = SIZE / BLOCK_SIZE;
 
-/// Runs `test` on two hosts, on volumes with and without subextents.
-fn on_both_formats(test: impl AsyncFn(&Env, &Rc<Volume>, &Rc<Volume>)) {
-    for subextents in [true, false] {
-        on_lun(256 * MIB, async |env, _| {
-            mkfs_as(env, subextents).await;
-            on_two_hosts(env, async |a, b| within(env, 3_000_000, test(env, a, b)).await).await;
-        });
-    }
+/// Runs `test` on two hosts.
+fn on_both_hosts(test: impl AsyncFn(&Env, &Rc<Volume>, &Rc<Volume>)) {
+    on_lun(256 * MIB, async |env, _| {
+        mkfs(env).await;
+        on_two_hosts(env, async |a, b| within(env, 3_000_000, test(env, a, b)).await).await;
+    });
 }
 
 /// The free blocks once the work in the background is done.
@@ -68,7 +66,7 @@ async fn delete(env: &Env, [v, other]: [&Volume; 2], d: FileId, name: &[u8], dat
 /// The kept snapshot made a fork, below which nothing was merged.
 #[test]
 fn snapshots_below_a_rollback_and_in_its_side_branch_are_freed() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = history(a, 5).await;
         a.disks.rollback(d, b"3").await.expect("rollback");
         assert_about(status(b, d).await.space.kept, 5 * BLOCKS);
@@ -82,7 +80,7 @@ fn snapshots_below_a_rollback_and_in_its_side_branch_are_freed() {
 
 #[test]
 fn a_snapshot_below_running_clones_is_freed() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = history(a, 1).await;
         put(a, d, 0, &version(2)[..MIB as usize]).await;
         a.disks.snapshot(d, b"2").await.expect("snapshot");
@@ -110,7 +108,7 @@ fn a_snapshot_below_running_clones_is_freed() {
 
 #[test]
 fn blocks_of_a_deleted_template_are_freed_once_every_clone_has_overwritten_them() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = history(a, 1).await;
         let mut clones = Vec::new();
         for (name, v, mib) in [("x", a, 1), ("y", b, 2), ("z", b, 3)] {
@@ -147,7 +145,7 @@ fn blocks_of_a_deleted_template_are_freed_once_every_clone_has_overwritten_them(
 /// Each clone added a layer to the disk, until the 1,023rd failed.
 #[test]
 fn clones_of_an_unchanged_disk_do_not_lengthen_its_chain() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = disk(a, "d", SIZE).await;
         put(a, d, 0, &version(1)).await;
         let mut last = d;
@@ -163,7 +161,7 @@ fn clones_of_an_unchanged_disk_do_not_lengthen_its_chain() {
 
 #[test]
 fn describing_a_running_disk_leaves_its_locks_alone() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = history(a, 2).await;
         start_guest(a, d).await;
         put(a, d, 0, &version(3)[..MIB as usize]).await;
@@ -184,7 +182,7 @@ fn describing_a_running_disk_leaves_its_locks_alone() {
 
 #[test]
 fn a_snapshot_keeps_the_blocks_that_stat_shows() {
-    on_both_formats(async |env, a, b| {
+    on_both_hosts(async |env, a, b| {
         let d = disk(a, "d", 8 * SIZE).await;
         let shown = async || b.files.getattr(d).await.map(|it| it.blocks + it.backing_blocks);
         for name in [b"1", b"2", b"3"] {
@@ -205,7 +203,7 @@ fn a_snapshot_keeps_the_blocks_that_stat_shows() {
 #[test]
 fn two_hosts_merge_adjacent_pairs_at_once() {
     const LARGE: u64 = 4 * SIZE;
-    for (subextents, delay) in [true, false].into_iter().flat_map(|it| [(it, 130), (it, 520)]) {
+    for delay in [130, 520] {
         let (env, time, lun) = env_with_lun(256 * MIB);
         let env = &env;
         let test = async |a: &Rc<Volume>, b: &Rc<Volume>| {
@@ -235,7 +233,7 @@ fn two_hosts_merge_adjacent_pairs_at_once() {
             assert!(bytes(a, d).await == expected, "after {delay} ms");
         };
         block_on(&time, async {
-            mkfs_as(env, subextents).await;
+            mkfs(env).await;
             on_two_hosts(env, test).await;
         });
     }

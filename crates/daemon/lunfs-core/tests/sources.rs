@@ -352,17 +352,6 @@ fn a_disk_that_is_deleted_during_its_fill_is_freed() {
     });
 }
 
-#[test]
-fn a_volume_that_older_hosts_may_mount_gets_no_incomplete_layer() {
-    on_lun(256 * MIB, async |env, _| {
-        mkfs_as(env, false).await;
-        let remote = Remote::new(env, contents());
-        let v = mount(env, "a").await;
-        let made = then_unmount(&v, remote.create(&v, SourceMode::Filling, Vec::new())).await;
-        assert_eq!(made.map_err(|e| e.kind), Err(Kind::Unsupported));
-    });
-}
-
 /// The host dies at each of its writes in turn, from the archiving to the end of the recall.
 #[test]
 fn after_a_crash_at_any_write_the_disk_is_whole_and_a_released_source_is_not_needed() {

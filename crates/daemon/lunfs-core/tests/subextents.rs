@@ -10,9 +10,9 @@ const SIZE: u64 = 16 * MIB;
 const BLOCKS: u64 = SIZE / BLOCK_SIZE;
 
 /// Runs `test` with a full disk that has the snapshot `s`, and its contents.
-fn above_snapshot(subextents: bool, test: impl AsyncFnOnce(&Volume, FileId, &mut Vec<u8>)) {
+fn above_snapshot(test: impl AsyncFnOnce(&Volume, FileId, &mut Vec<u8>)) {
     on_lun(96 * MIB, async |env, _| {
-        mkfs_as(env, subextents).await;
+        mkfs(env).await;
         on_two_hosts(env, async |a, b| {
             let (d, original) = (disk(a, "d", SIZE).await, pattern(SIZE as usize, 1));
             put(a, d, 0, &original).await;
@@ -51,7 +51,7 @@ async fn pieces(v: &Volume, disk: FileId) -> usize {
 /// Each such write took a whole extent: 64 times its size.
 #[test]
 fn scattered_writes_take_at_most_four_times_their_size() {
-    above_snapshot(true, async |v, d, expected| {
+    above_snapshot(async |v, d, expected| {
         let mut rng = Rng::with_seed(1);
         let mut written = std::collections::BTreeSet::new();
         for round in 1..=30 {
@@ -69,7 +69,7 @@ fn scattered_writes_take_at_most_four_times_their_size() {
 
 #[test]
 fn small_sequential_writes_stay_contiguous() {
-    above_snapshot(true, async |v, d, expected| {
+    above_snapshot(async |v, d, expected| {
         for block in 0..BLOCKS / 2 {
             write_block(v, d, expected, block).await;
             write_block(v, d, expected, BLOCKS / 2 + block).await;
@@ -100,7 +100,7 @@ fn deleting_the_snapshot_makes_the_disk_contiguous_again() {
 /// A guest's weekly trim wrote zeroes over the data of the snapshot, and so filled the volume.
 #[test]
 fn trims_take_no_space_and_succeed_on_a_full_volume() {
-    above_snapshot(true, async |v, d, expected| {
+    above_snapshot(async |v, d, expected| {
         let (filler, mut end) = (disk(v, "filler", 1 << 30).await, 0);
         while v.data.write(filler, end, vec![1; 4096]).await.is_ok() {
             end += BLOCK_SIZE;
@@ -117,21 +117,11 @@ fn trims_take_no_space_and_succeed_on_a_full_volume() {
 
 #[test]
 fn a_trim_frees_the_blocks_that_were_written_since_the_snapshot() {
-    above_snapshot(true, async |v, d, expected| {
+    above_snapshot(async |v, d, expected| {
         for block in 0..10 {
             write_block(v, d, expected, block).await;
         }
         trim(v, d, expected, 2 * BLOCK_SIZE, 5 * BLOCK_SIZE).await;
         assert_eq!(allocated(v, d).await, 5);
-    });
-}
-
-/// `check` refuses subextents on such a volume, as the hosts of older versions would.
-#[test]
-fn a_volume_without_the_feature_gets_whole_extents() {
-    above_snapshot(false, async |v, d, expected| {
-        write_block(v, d, expected, 70).await;
-        trim(v, d, expected, 2 * EXTENT + BLOCK_SIZE, BLOCK_SIZE).await;
-        assert_eq!(allocated(v, d).await, 128);
     });
 }

@@ -19,24 +19,22 @@ async fn thick_disk(v: &Volume) -> FileId {
 
 /// Changes a thick disk, fills the volume, and then writes all of the disk.
 fn stays_writable(change: impl AsyncFn([&Volume; 2], FileId)) {
-    for subextents in [true, false] {
-        on_lun(48 * MIB, async |env, _| {
-            mkfs_as(env, subextents).await;
-            on_two_hosts(env, async |a, b| {
-                let d = thick_disk(a).await;
-                change([a, b], d).await;
-                sleep(env, 20_000).await;
-                let (filler, mut end) = (disk(a, "filler", 1 << 30).await, 0);
-                while a.data.write(filler, end, vec![1; 4096]).await.is_ok() {
-                    end += BLOCK_SIZE;
-                }
-                let data = pattern(a.files.getattr(d).await.expect("getattr").size as usize, 3);
-                put(a, d, 0, &data).await;
-                assert!(bytes(b, d).await == data);
-            })
-            .await;
-        });
-    }
+    on_lun(48 * MIB, async |env, _| {
+        mkfs(env).await;
+        on_two_hosts(env, async |a, b| {
+            let d = thick_disk(a).await;
+            change([a, b], d).await;
+            sleep(env, 20_000).await;
+            let (filler, mut end) = (disk(a, "filler", 1 << 30).await, 0);
+            while a.data.write(filler, end, vec![1; 4096]).await.is_ok() {
+                end += BLOCK_SIZE;
+            }
+            let data = pattern(a.files.getattr(d).await.expect("getattr").size as usize, 3);
+            put(a, d, 0, &data).await;
+            assert!(bytes(b, d).await == data);
+        })
+        .await;
+    });
 }
 
 /// The added part was thin.

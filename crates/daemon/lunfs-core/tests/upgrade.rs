@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_util::future::{join, select};
 use lunfs_core::env::Env;
-use lunfs_core::{Identity, Kind, Volume, read_superblock, upgrade_unmounted};
+use lunfs_core::{Identity, Kind, MountOptions, Volume, read_superblock, upgrade_unmounted};
 use lunfs_format::HeartbeatState::{Dead, Free, Joining, Live};
 use lunfs_format::Upgrade::{AnchorsBegun, Complete, Original, Subextents, SubextentsBegun};
 use lunfs_format::{
@@ -238,7 +238,7 @@ fn an_upgrade_is_no_damage_and_can_be_repeated_after_a_power_loss_at_any_superbl
                 }
                 recover_and_check(&old.env, &[], async |b| {
                     assert_eq!(has_subextents(b), !is_online || expected[0] >= Subextents);
-                    assert_eq!(b.upgrade().await, Ok(is_online));
+                    assert_eq!(b.migrate().await, Ok(()));
                     wait_for_takeovers(&old.env, b, 1).await;
                 })
                 .await;
@@ -276,9 +276,6 @@ fn a_host_that_knows_only_subextents_keeps_anchors_away_also_if_it_joins_late() 
     with_volume(Subextents, async |old| {
         let a = mount(&old.env, "a").await;
         then_unmount(&a, async {
-            let disk = disks::disk(&a, "d", 1 << 20).await;
-            let anchor =
-                async || a.disks.anchor(disk, &Default::default()).await.map_err(|e| e.kind);
             put_host_with_subextents(old);
             assert!(a.upgrade().await.expect_err("refused").what.contains("nothing was changed"));
             old.put_older_host(Free);
@@ -291,9 +288,9 @@ fn a_host_that_knows_only_subextents_keeps_anchors_away_also_if_it_joins_late() 
             assert!(
                 join(a.upgrade(), joins).await.0.expect_err("refused").what.contains("\"old\"")
             );
-            assert_eq!((old.copies(), anchor().await), ([AnchorsBegun; 2], Err(Kind::Unsupported)));
+            assert_eq!(old.copies(), [AnchorsBegun; 2]);
             old.put_older_host(Free);
-            assert_eq!((a.upgrade().await, anchor().await), (Ok(true), Ok(())));
+            assert_eq!(a.upgrade().await, Ok(true));
         })
         .await;
         old.assert_upgraded().await;
@@ -310,5 +307,57 @@ fn a_host_follows_the_upgrade_of_an_older_version_with_a_seal_that_it_can_decode
         let a = mount(&old.env, "a").await;
         then_unmount(&a, old.until(|| old.sealed() == 64)).await;
         assert_eq!(old.sealed_for(Feature::Anchors), 0);
+    });
+}
+
+#[test]
+fn a_migration_waits_for_the_takeover_of_an_older_host() {
+    for (state, is_hung) in [(Joining, false), (Live, false), (Live, true), (Dead, false)] {
+        with_old_volume(async |old| {
+            let a = mount(&old.env, "a").await;
+            old.put_older_host(state);
+            if is_hung {
+                assert_eq!(old.env.fence.acquire_liveness_lock(OLDER), Ok(true));
+            }
+            assert_eq!(then_unmount(&a, a.migrate()).await, Ok(()));
+            assert_eq!(a.counters().takeovers, 1);
+            old.assert_upgraded().await;
+        });
+    }
+}
+
+#[test]
+fn a_live_older_host_refuses_the_migration_by_its_name() {
+    with_old_volume(async |old| {
+        old.put_older_host(Live);
+        assert_eq!(old.env.fence.acquire_liveness_lock(OLDER), Ok(true));
+        let a = mount(&old.env, "a").await;
+        let beats = async {
+            loop {
+                let last = old.slot(OLDER);
+                let next = Heartbeat { counter: last.counter + 1, ..last };
+                old.lun.put(old.sb.geometry().slot_offset(OLDER), &next.encode(old.sb.volume)[..]);
+                sleep(&old.env, 1_000).await;
+            }
+        };
+        let refused = then_unmount(&a, within(&old.env, 5_000, while_serving(beats, a.migrate())));
+        let why = refused.await.expect_err("refused").what;
+        assert!(why.contains("\"old\" (slot 9)") && why.contains("install 0.7.0"), "{why}");
+        assert_eq!((old.copies(), old.sealed()), ([Original; 2], 0));
+    });
+}
+
+#[test]
+fn a_read_only_mount_migrates_nothing() {
+    with_old_volume(async |old| {
+        let options = MountOptions {
+            name: "a".into(),
+            read_only: true,
+            machines: lunfs_core::Machines::Several,
+            identity: Identity::default(),
+        };
+        let a = Volume::mount(old.env.clone(), options).await.expect("mount");
+        assert_eq!(then_unmount(&a, a.migrate()).await, Ok(()));
+        assert_eq!((old.copies(), old.sealed()), ([Original; 2], 0));
     });
 }

@@ -262,7 +262,6 @@ async fn serve(options: &Options) -> Result<MountExit> {
         let limits = lunfs_core::FlushLogLimits { blocks: 0, ..Default::default() };
         volume.inodes.limit_flush_logs(limits);
     }
-    volume.data.has_offload_option.set(kernel.offload);
     kernel.map_cache.inspect(|bytes| volume.data.map_budget().set_limit(*bytes));
     let flags = previous_flags.unwrap_or(kernel.flags);
     let fuse = FuseOptions {

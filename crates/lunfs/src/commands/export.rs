@@ -239,7 +239,7 @@ impl Single {
         if matches!(self, Single::File { .. }) {
             ensure_visible(&socket)?;
         }
-        if let Some(Some(warning)) = &new.warning {
+        if let Some(warning) = &new.warning {
             errln!("warning: {warning}");
         }
         let same_serial = same_serial(&new.export);

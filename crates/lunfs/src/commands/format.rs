@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name;
 use lunfs_client::failure::refuse;
@@ -80,9 +80,6 @@ pub struct Options {
     /// (12s) and calm (16s) [default: quick on SCSI arrays, by the keep-alive on NVMe, else fast]
     #[arg(long, value_name = "TIME")]
     timing: Option<TimingPreset>,
-    /// Omit the features that this older release lacks, so that it can mount the volume
-    #[arg(long, value_enum, value_name = "RELEASE")]
-    compat: Option<Release>,
     /// Overwrite existing data, unless the source is in use
     #[arg(long)]
     force: bool,
@@ -93,26 +90,6 @@ pub struct Options {
     /// Print JSON
     #[arg(long)]
     json: bool,
-}
-
-/// An older release that has to mount the volume.
-#[derive(Clone, Copy, ValueEnum)]
-enum Release {
-    /// Without `subextents`: small writes after a snapshot take more space
-    #[value(name = "0.3", alias = "0.3.0")]
-    V0_3,
-    /// Without `anchors`: the guests of a shared disk wait for each other
-    #[value(name = "0.4", alias = "0.4.0")]
-    V0_4,
-    /// The same as 0.4
-    #[value(name = "0.5", alias = "0.5.0")]
-    V0_5,
-    /// Without `flush_logs`: a database commits more slowly after a snapshot
-    #[value(name = "0.6", alias = "0.6.0")]
-    V0_6,
-    /// With all features
-    #[value(name = "0.7", alias = "0.7.0")]
-    V0_7,
 }
 
 /// A new volume.
@@ -341,12 +318,7 @@ fn write(source: &PathHandle, options: &Options) -> Result<Formatted> {
         let format = FormatOptions {
             trust,
             locking,
-            upgrade: match options.compat {
-                Some(Release::V0_3) => Upgrade::Original,
-                Some(Release::V0_4 | Release::V0_5) => Upgrade::Subextents,
-                Some(Release::V0_6) => Upgrade::Anchors,
-                Some(Release::V0_7) | None => Upgrade::Complete,
-            },
+            upgrade: Upgrade::Complete,
             label: options.label.clone(),
             timing: options
                 .timing

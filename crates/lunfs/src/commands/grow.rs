@@ -35,7 +35,7 @@ pub struct Options {
     /// New size, such as 4T. An image file is extended to it [default: all of the device]
     #[arg(long)]
     size: Option<Size>,
-    /// How long to wait for machines that have not rescanned, and for hosts of an older version
+    /// How long to wait for machines that have not rescanned
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = time::parse)]
     timeout: Duration,
     /// For an unmounted volume: confirm that the machines of silent hosts were powered off or
@@ -162,22 +162,22 @@ fn how_to_rescan(source: &str, paths: &[&str]) -> String {
 
 /// The lines of `status` about a device that has room.
 pub fn advice(point: &str, source: &str, watch: &Status) -> Vec<String> {
-    let Some(room) = watch.room.filter(|room| *room > 0) else { return Vec::new() };
+    if watch.room == 0 {
+        return Vec::new();
+    }
     let mut lines = vec![format!(
         "the device has {} more: run {grow}",
-        Size(room),
+        Size(watch.room),
         grow = advice!("lunfs grow {}", point)
     )];
     let own: Vec<&str> = watch.paths.iter().map(|path| path.device.as_str()).collect();
     for host in watch.hosts_before_growth() {
-        let why = match host.device_size {
-            Some(size) => {
-                let how = how_to_rescan(source, if host.is_self { &own } else { &[] });
-                format!("still sees {}; on its machine, with the names there: {how}", Size(size))
-            }
-            None => "runs an older version; upgrade lunfs there, and run `lunfs restart`".into(),
-        };
-        lines.push(format!("but first: host {:?} {why}", host.name));
+        let size = Size(host.device_size.unwrap_or(0));
+        let how = how_to_rescan(source, if host.is_self { &own } else { &[] });
+        lines.push(format!(
+            "but first: host {:?} still sees {size}; on its machine, with the names there: {how}",
+            host.name
+        ));
     }
     lines
 }
@@ -211,11 +211,10 @@ mod tests {
             ..Host::default()
         };
         let watch = Status {
-            room: Some(2 << 30),
+            room: 2 << 30,
             hosts: vec![
                 host("own", HostState::Live, Some(1)),
                 host("ready", HostState::Live, Some(3)),
-                host("old", HostState::Live, None),
                 host("dead", HostState::Dead, Some(1)),
             ],
             paths: ["sdb", "sdc"]
@@ -223,11 +222,8 @@ mod tests {
                 .into(),
             ..Status::default()
         };
-        let [room, own, old] = advice("/mnt/ds1", "/dev/mapper/ds1", &watch).try_into().unwrap();
-        assert!(
-            room.contains("2 GiB more") && old.contains("\"old\" runs an older"),
-            "{room}{old}"
-        );
+        let [room, own] = advice("/mnt/ds1", "/dev/mapper/ds1", &watch).try_into().unwrap();
+        assert!(room.contains("2 GiB more"), "{room}");
         assert!(own.contains("sdb/device/rescan /sys/block/sdc/") && own.contains("map ds1`"));
     }
 }

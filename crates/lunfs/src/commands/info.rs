@@ -119,7 +119,7 @@ fn print(info: &Description) {
     info.mount.iter().for_each(print_host);
     line("fence", Some(&info.fence));
     let list = |all: &Vec<String>| if all.is_empty() { "none".into() } else { all.join(", ") };
-    line("features", info.properties.features.as_ref().map(list));
+    line("features", Some(list(&info.properties.features)));
     line("upgrade", upgrade_advice(&info.properties));
     if info.mount.as_ref().is_some_and(|mount| mount.lease_expired) {
         outln!("{:14}expired: I/O waits for the storage", "lease");
@@ -134,20 +134,11 @@ fn print(info: &Description) {
 
 /// What to say about a volume that lacks a feature.
 pub fn upgrade_advice(properties: &Properties) -> Option<&'static str> {
-    let has = |feature: &str| properties.features.iter().flatten().any(|name| name == feature);
-    match properties.upgrade.as_ref()? {
-        UpgradeState::Available if has("anchors") => {
-            Some("available: after `lunfs upgrade`, databases commit faster; 0.6.0 cannot mount it")
-        }
-        UpgradeState::Available if has("subextents") => Some(
-            "available: after `lunfs upgrade`, disks can be anchored; older versions cannot \
-             mount it",
+    match properties.upgrade {
+        UpgradeState::Available | UpgradeState::Begun => Some(
+            "due: the next writable mount, `lunfs restart` or `lunfs upgrade` adds the features of \
+             0.7.0, and older versions then no longer mount it",
         ),
-        UpgradeState::Available => Some(
-            "available: after `lunfs upgrade`, snapshots take less space; older versions cannot \
-             mount it",
-        ),
-        UpgradeState::Begun => Some("begun; if it was interrupted, run `lunfs upgrade` again"),
         _ => None,
     }
 }
@@ -171,14 +162,9 @@ fn print_space(mount: &MountState, counters: Option<&Counters>) {
     line("unmap", unmaps.or_else(|| mount.unmap_refusal.clone()));
     line(
         "given back",
-        counters
-            .and_then(|counters| counters.blocks_unmapped)
-            .map(|blocks| format!("{} since the mount", size(blocks))),
+        counters.map(|counters| format!("{} since the mount", size(counters.blocks_unmapped))),
     );
-    if mount.offload == Some(true) {
-        outln!("{:14}this mount option has no effect", "offload");
-    }
-    if mount.io.as_deref() == Some(IoEngine::Threads.name()) {
+    if mount.io == IoEngine::Threads.name() {
         outln!("{:14}through threads, which is slower: the kernel refuses io_uring", "I/O");
     }
     if let Some(fullness @ (Fullness::Low | Fullness::Critical)) = &mount.fullness {

@@ -79,8 +79,7 @@ record! {
     pub struct Decoded {
         /// Name of the structure.
         pub r#type: String,
-        /// Its fields, some under older names than in the text output; they follow the on-disk
-        /// format. Integers have up to 64 bits.
+        /// Its fields; they follow the on-disk format. Integers have up to 64 bits.
         pub fields: serde_json::Value,
     }
 }

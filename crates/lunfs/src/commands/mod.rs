@@ -182,7 +182,8 @@ enum Command {
     Scrub(scrub::Options),
     /// Give a volume the features of this version, also under running VMs
     ///
-    /// This cannot be undone: older versions no longer mount the volume.
+    /// This cannot be undone: versions that lack one no longer mount the volume. A writable mount
+    /// adds those of 0.7.0 by itself.
     Upgrade(upgrade::Options),
     /// Dump on-disk structures
     Inspect(inspect::Options),

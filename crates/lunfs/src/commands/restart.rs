@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use lunfs_api::reply::{Job, JobKind, MountState, Restarted};
+use lunfs_api::reply::{Job, JobKind, MountState, Overview, Restarted};
 use lunfs_api::{record, request};
 use lunfs_client::failure::{CouldNotRun, refuse};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
+use lunfs_format::Feature;
 use lunfs_ha::site::Site;
 use lunfs_host::daemon::seal;
 use lunfs_paths::resolve::{self, Mounts, Resolved};
@@ -118,8 +119,8 @@ struct Left {
 
 /// Returns once the daemon has left, or `None` if it is current.
 fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
-    let old = location::call(mount, request::Info)?.mount;
-    if options.dir.is_none() && old.program_replaced == Some(false) {
+    let Overview { mount: old, properties, .. } = location::call(mount, request::Info)?;
+    if options.dir.is_none() && !old.program_replaced {
         return Ok(None);
     }
     // The checks would wait for the storage, and delay the restarts of all other volumes.
@@ -142,6 +143,11 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
              new file could land there; nothing was done. If no program creates files in the mount \
              point meanwhile, add --assume-idle"
         );
+    }
+    if !old.read_only && !properties.features.iter().any(|name| name == Feature::REQUIRED.name()) {
+        // The new daemon would do it while the guests wait, or fail after the old one has left.
+        location::call(mount, request::Upgrade)
+            .context("cannot upgrade the volume, so the old daemon keeps running")?;
     }
     // The daemon is invisible from another PID namespace. Without the offer, only the way back to
     // the old program is lost.
@@ -196,9 +202,7 @@ fn wait_for_successor(
     for disk in fills.filter_map(|job| job.path.as_ref()) {
         continue_fill(disk).unwrap_or_else(|why| errln!("the fill of {disk} waits: {why:#}"));
     }
-    if new.program_replaced == Some(true)
-        && offer.as_ref().is_some_and(|offer| offer.is_run_by(new.pid))
-    {
+    if new.program_replaced && offer.as_ref().is_some_and(|offer| offer.is_run_by(new.pid)) {
         refuse!(
             Failed,
             "the new program cannot mount {}, so the old one has taken over again; its log shows \

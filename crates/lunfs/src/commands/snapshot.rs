@@ -106,7 +106,7 @@ record! {
 
     /// The output of `snapshot delete --json`.
     pub struct Deletion {
-        /// Earlier versions took one name, and printed only this.
+        /// The first deleted snapshot.
         #[key(flatten)]
         pub first: Deleted,
         /// All deleted snapshots, in the order of the arguments; `path` and `name` repeat the

@@ -138,9 +138,9 @@ fn row(report: &Report) -> MountRow {
         problems: report.problems.iter().map(Problem::to_row).collect(),
         expected: report.expected.clone(),
         jobs: watch.map(|watch| watch.jobs.clone()).unwrap_or_default(),
-        upgrade: watch.and_then(|watch| watch.upgrade.clone()),
+        upgrade: watch.map(|watch| watch.upgrade.clone()),
         assumptions: watch.and_then(|watch| watch.assumptions.clone()),
-        room: watch.and_then(|watch| watch.room),
+        room: watch.map(|watch| watch.room),
         scrubbed_ms: watch.and_then(|watch| watch.scrub.as_ref()?.scrubbed_ms),
         grow_waits_for: waited_for.map(|host| host.name.clone()).collect(),
     }
@@ -231,7 +231,7 @@ fn describe_facts(
     }
     if !exports.is_empty() {
         let used = exports.iter().filter(|export| export.clients != 0).count();
-        let anchored = match exports.iter().filter(|export| export.anchored == Some(true)).count() {
+        let anchored = match exports.iter().filter(|export| export.anchored).count() {
             0 => String::new(),
             count => format!(", {count} of anchored disks"),
         };

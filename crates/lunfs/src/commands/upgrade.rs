@@ -41,7 +41,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if options.json {
         out::json(upgraded);
     } else if upgraded.changed {
-        let features = upgraded.properties.features.unwrap_or_default();
+        let features = upgraded.properties.features;
         outln!("{shown} is upgraded: it now has the features {}", features.join(", "));
         outln!("this cannot be undone: versions that lack one of them no longer mount the volume");
     } else {

@@ -231,7 +231,7 @@ fn has_dead_mount(dir: &Path) -> Result<bool> {
             disconnect(&mount, &connection_of(&mount)?)?;
         }
         Some(_) => {}
-        // A parent of 0.6.0 that was killed while it waited has taken its evidence with it.
+        // No supervised daemon has made this mount.
         None => {
             if let Some(state @ Rejoin::StaysOut(_)) = Rejoin::of(&mount) {
                 refuse!(Stopped, "{} was fenced, and {state}; unmount and mount", dir.display());

@@ -1,12 +1,10 @@
 //! The two lines of a connection, and the kinds of errors.
 //!
 //! ```text
-//!  {"op":"disk","path":"a"}                     {"ok":{..}} or {"error":".."} or {"refused":".."}
-//!  {"op":"disk","path":"a","error_kind":true}   the same, or {"error":"..","kind":"not_a_disk"}
+//!  {"op":"disk","path":"a"}    {"ok":{..}}, or {"error":"..","kind":"not_a_disk"}, or "refused"
 //! ```
 //!
-//! Released clients reject a response with a second key, so a client has to ask for the kind. With
-//! `"keepalive":true` it also asks for spaces before the response, while the daemon works on it.
+//! With `"keepalive":true` a client asks for spaces before the response, while the daemon works.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
@@ -85,8 +83,6 @@ pub enum Response {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dialect {
-    /// An error may have the keys `kind` and `condition`.
-    error_kind: bool,
     /// Spaces may precede the response.
     keepalive: bool,
 }
@@ -107,9 +103,11 @@ impl Request {
             request: &'r Request,
             #[serde(flatten)]
             dialect: Dialect,
+            /// Without this, a daemon of 0.7.0 sends no `kind`.
+            error_kind: bool,
         }
-        let dialect = Dialect { error_kind: true, keepalive: self.may_take_long() };
-        line(&Line { request: self, dialect })
+        let dialect = Dialect { keepalive: self.may_take_long() };
+        line(&Line { request: self, dialect, error_kind: true })
     }
 
     /// The request in a line, and how to encode the response.
@@ -146,17 +144,15 @@ impl Response {
     }
 
     /// The line that a daemon sends.
-    pub fn encode(self, dialect: Dialect) -> Vec<u8> {
+    pub fn encode(self) -> Vec<u8> {
         let (key, why) = match self {
             Response::Ok(reply) => return line(&Object::from_iter([("ok".into(), reply)])),
             Response::Error(why) => ("error", why),
             Response::Refused(why) => ("refused", why),
         };
         let mut object = Object::from_iter([(key.to_owned(), why.message.into())]);
-        if dialect.error_kind {
-            record::optional::put(&mut object, "kind", &Some(why.kind));
-            record::optional::put(&mut object, "condition", &why.condition);
-        }
+        record::put(&mut object, "kind", &why.kind);
+        record::optional::put(&mut object, "condition", &why.condition);
         line(&object)
     }
 

@@ -30,21 +30,18 @@ pub struct Status {
     pub locking: String,
     /// Why the volume should lock by intent records, if it does not.
     pub unsound_locking: Option<String>,
-    /// What the volume assumes of its array; `None` without one, or if the daemon is too old.
+    /// What the volume assumes of its array; `None` without one.
     pub assumptions: Option<reply::Assumptions>,
     /// Why this host does not share one reservation with all its paths and all other hosts.
     pub separate_reservations: Option<String>,
-    /// How far the volume has been upgraded; `None` if the daemon is too old.
-    pub upgrade: Option<reply::UpgradeState>,
-    /// The bytes by which the volume could grow, on the machine that sees the largest device;
-    /// `None` if the daemon is too old.
-    pub room: Option<u64>,
-    /// Whether freed space goes back to the storage; `None` if the daemon is too old.
-    pub unmaps: Option<bool>,
-    /// Whether it was mounted with the option `offload`; `None` likewise.
-    pub offloads: Option<bool>,
+    /// How far the volume has been upgraded.
+    pub upgrade: reply::UpgradeState,
+    /// The bytes by which the volume could grow, on the machine that sees the largest device.
+    pub room: u64,
+    /// Whether freed space goes back to the storage.
+    pub unmaps: bool,
     /// When the mount began.
-    pub started_ms: Option<u64>,
+    pub started_ms: u64,
     /// When this was made.
     pub now_ms: u64,
     /// The heartbeat interval.
@@ -101,11 +98,11 @@ pub struct Status {
 
 impl Status {
     /// The running hosts that keep the volume from growing: they see a smaller device than another
-    /// host does, or are too old.
+    /// host does.
     pub fn hosts_before_growth(&self) -> impl Iterator<Item = &Host> {
         let running = self.hosts.iter().filter(|host| host.is_running());
         let largest = running.clone().filter_map(|host| host.device_size).max();
-        running.filter(move |host| host.device_size < largest && self.room > Some(0))
+        running.filter(move |host| host.device_size < largest && self.room > 0)
     }
 }
 
@@ -201,8 +198,8 @@ pub struct Space {
     pub fullness: Fullness,
     /// What this host has yet to free; `None` if unknown.
     pub freeing: Option<u64>,
-    /// The flush logs that this host writes; `None` for older daemons.
-    pub flush_logs: Option<u64>,
+    /// The flush logs that this host writes.
+    pub flush_logs: u64,
     /// The hosts whose changes take long to show, since they announce none.
     pub lags_behind: Vec<String>,
 }
@@ -229,7 +226,7 @@ pub struct Host {
     pub timeout_ms: Option<u64>,
     /// How much longer its takeover waits for late writes.
     pub late_writes_ms: Option<u64>,
-    /// The bytes of the device as it sees them; `None` if its version is too old to say.
+    /// The bytes of the device as it sees them; `None` if its slot does not say.
     pub device_size: Option<u64>,
     /// Whether several heartbeats are missing.
     pub is_silent: bool,
@@ -301,10 +298,10 @@ impl From<reply::Export> for Export {
             path: export.path,
             file: export.file,
             read_only: export.read_only,
-            anchored: export.anchored == Some(true),
+            anchored: export.anchored,
             clients: export.clients,
             loop_device: export.loop_device,
-            io: export.io.unwrap_or_default(),
+            io: export.io,
         }
     }
 }

@@ -6,18 +6,9 @@ use lunfs_api::record::Record as _;
 use lunfs_api::reply::*;
 use lunfs_api::request::{Protocol, SnapshotName};
 use lunfs_api::{Dialect, ErrorKind, Request, Response};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_str, from_value, json};
-
-/// The response as released clients decode it.
-#[derive(Debug, PartialEq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum ReleasedResponse {
-    Ok(Value),
-    Error(String),
-    Refused(String),
-}
 
 fn text(line: Vec<u8>) -> String {
     String::from_utf8(line).unwrap()
@@ -102,24 +93,21 @@ fn requests_are_plain_json() {
     ];
     for (line, request) in cases {
         assert_eq!(from_str::<Request>(line).unwrap(), request);
-        // An older daemon decodes it so, and ignores `error_kind`.
+        // The daemon ignores the keys of the dialect.
         assert_eq!(from_str::<Request>(&text(request.encode())).unwrap(), request);
     }
     assert!(from_str::<Request>(r#"{"op":"format"}"#).is_err());
 }
 
 #[test]
-fn only_a_client_that_asks_gets_the_kind_of_an_error() {
-    let (_, released) = Request::decode(r#"{"op":"info"}"#);
-    let (_, current) = Request::decode(&text(Request::Info.encode()));
-    for (response, expected) in [
-        (Response::Ok(Value::Null), ReleasedResponse::Ok(Value::Null)),
-        (Response::error(ErrorKind::NoSpace, "full"), ReleasedResponse::Error("full".into())),
-        (Response::refused(ErrorKind::Busy, "busy"), ReleasedResponse::Refused("busy".into())),
+fn a_response_keeps_its_kind_and_a_daemon_of_the_last_release_is_asked_for_that() {
+    assert_eq!(from_str::<Value>(&text(Request::Info.encode())).unwrap()["error_kind"], true);
+    for response in [
+        Response::Ok(Value::Null),
+        Response::error(ErrorKind::NoSpace, "full"),
+        Response::refused(ErrorKind::Busy, "busy"),
     ] {
-        let line = text(response.clone().encode(released));
-        assert_eq!(from_str::<ReleasedResponse>(&line).unwrap(), expected);
-        assert_eq!(Response::decode(&text(response.clone().encode(current))).unwrap(), response);
+        assert_eq!(Response::decode(&text(response.clone().encode())).unwrap(), response);
     }
 }
 
@@ -147,12 +135,9 @@ fn the_text_of_an_error_never_gives_its_kind() {
 
 #[test]
 fn an_unknown_request_differs_from_an_invalid_one() {
-    let kind = |line: &str| {
-        let (request, dialect) = Request::decode(line);
-        failure_kind(&text(Response::Error(request.unwrap_err()).encode(dialect)))
-    };
-    assert_eq!(kind(r#"{"op":"later","error_kind":true}"#), ErrorKind::UnknownRequest);
-    assert_eq!(kind(r#"{"op":"export","protocol":"x","error_kind":true}"#), ErrorKind::Invalid);
+    let kind = |line: &str| Request::decode(line).0.unwrap_err().kind;
+    assert_eq!(kind(r#"{"op":"later"}"#), ErrorKind::UnknownRequest);
+    assert_eq!(kind(r#"{"op":"export","protocol":"x"}"#), ErrorKind::Invalid);
     assert_eq!(Request::decode("[").1, Dialect::default());
 }
 
@@ -166,6 +151,7 @@ fn absent_null_and_unknown_keys_stay_as_they_are() {
     assert_eq!(unchanged::<ListedSnapshot>(snapshot).space, None);
     let disk: Disk = unchanged(json!({
         "path": "a", "size": 512, "allocated": 0, "kept": null, "shared_max": null, "serial": "x",
+        "writer": null, "multi_writer": false, "anchored": false, "flush_log": 0, "thick": false,
         "snapshots": [{
             "name": "s", "id": "1-2", "created": "", "size": 512, "allocated": 4096,
             "freed_min": 0, "freed_max": null, "later": true,
@@ -178,7 +164,7 @@ fn absent_null_and_unknown_keys_stay_as_they_are() {
 fn missing_and_hidden_keys_have_their_defaults() {
     let info: Overview = from_value(json!({ "pid": 7, "label": null, "pulse_ms": 9 })).unwrap();
     assert_eq!((info.mount.pid, info.properties.pulse_ms, &*info.properties.label), (7, 9, ""));
-    assert_eq!((info.mount.program_replaced, info.unknown.0.len()), (None, 0));
+    assert_eq!((info.mount.program_replaced, info.unknown.0.len()), (false, 0));
     let new: NewExport = from_value(json!({ "socket": "/s", "not_yet": "used" })).unwrap();
     assert_eq!((new.not_yet.as_deref(), new.export.state), (Some("used"), None));
     assert_eq!(from_value::<Done>(json!({ "later": 1 })).unwrap(), Done);

@@ -267,14 +267,8 @@ impl Heartbeat {
     }
 
     /// Whether the host's version notes its changes in the listings of dead daemons.
-    pub fn notes_changes(&self) -> bool {
+    fn notes_changes(&self) -> bool {
         self.versioned_run().ends_with(&NOTES_CHANGES)
-    }
-
-    /// Whether the host may be older than 0.5.0, and may have used files or still come to do so.
-    pub fn may_precede_notes(&self) -> bool {
-        let died_joining = self.is_marked_dead() && self.progress == 0;
-        self.state != HeartbeatState::Free && !self.notes_changes() && !died_joining
     }
 
     /// Whether the host's version gives the domains of libvirt their vhost-user-blk exports.
@@ -477,15 +471,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_was_marked_dead_counts_as_older_only_if_it_may_have_served_as_such() {
+    fn only_its_progress_proves_the_version_of_a_host_that_was_marked_dead() {
         for state in [HeartbeatState::Dead, HeartbeatState::Claimed] {
-            for (progress, is_recent, is_older) in
-                [(0, false, false), (1, false, true), (Heartbeat::FIRST_PROGRESS, true, false)]
+            for (progress, is_recent) in [(0, false), (1, false), (Heartbeat::FIRST_PROGRESS, true)]
             {
                 let marked = Heartbeat { state, progress, run: [0; 16], ..dead() };
                 assert_eq!(marked.knows(Feature::FlushLogs), is_recent);
-                assert_eq!(marked.may_precede_notes(), is_older);
-                assert!(Heartbeat { run: [1; 16], ..marked }.may_precede_notes());
+                assert!(!Heartbeat { run: [1; 16], ..marked }.knows(Feature::FlushLogs));
             }
         }
     }

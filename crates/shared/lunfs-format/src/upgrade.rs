@@ -37,6 +37,8 @@ impl Feature {
     pub const ALL: [Feature; 3] = [Feature::Subextents, Feature::Anchors, Feature::FlushLogs];
     /// A version that knows this one knows all.
     pub const NEWEST: Feature = Feature::FlushLogs;
+    /// The newest one of the last release. A writable mount adds all up to it before it serves.
+    pub const REQUIRED: Feature = Feature::FlushLogs;
 
     /// Its name in output.
     pub fn name(self) -> &'static str {

@@ -31,8 +31,6 @@ pub const CLIENTS_XATTR: &[u8] = b"trusted.lunfs-clients";
 pub const REPLACED_XATTR: &[u8] = b"trusted.lunfs-replaced";
 /// The counters of the tokens of VMs (R37). Changing it keeps the file's change time.
 pub const TOKENS_XATTR: &[u8] = b"trusted.lunfs-tokens";
-/// The served clients as versions before 0.5.0 list them: a key, and then processes.
-pub const SERVED_XATTR: &[u8] = b"trusted.lunfs-served";
 /// On the root directory: the result of scrubs.
 pub const SCRUB_XATTR: &[u8] = b"trusted.lunfs-scrub";
 /// On the root directory, followed by a name: `lunfs fence` keeps that host from rejoining.

@@ -49,8 +49,6 @@ const STATES: &[(&str, Option<&str>)] = &[
     ("open_here", None),
 ];
 const NEIGHBOUR: &str = "no_replica";
-/// Only a host of 0.3.0 causes it.
-const UNREACHABLE: &str = "older_vm";
 /// `disk info` does not show them.
 const HIDDEN: [&str; 3] = [NEIGHBOUR, "deleted", "last_snapshot"];
 /// Their disks lack their final names.
@@ -112,7 +110,7 @@ fn ensure_all_conditions() -> Result<()> {
     let manual = fs::read_to_string(root().join("docs/reference/states.md"))?;
     for row in manual.lines().filter_map(|line| line.strip_prefix("| `")) {
         let name = row.split('`').next().unwrap_or_default();
-        let is_known = name == UNREACHABLE || STATES.iter().any(|(known, _)| *known == name);
+        let is_known = STATES.iter().any(|(known, _)| *known == name);
         ensure!(is_known, "this scenario lacks the condition {name}");
     }
     Ok(())

@@ -225,7 +225,6 @@ impl Round {
         let new = Version { name: "today", world: new };
         let [a, b] = if self.is_formatted_by_old { [&old, &new] } else { [&new, &old] };
         let mut format = a.world.lunfs(["format", "--label=prove", "--size=4G", "--timing=calm"]);
-        format.args((!self.is_formatted_by_old).then(|| format!("--compat={}", old.name)));
         println!("== with {}, formatted by {}", old.name, a.name);
         shell::output(format.arg(a.world.path(IMAGE)))?;
         symlink(a.world.path(IMAGE), b.world.path(IMAGE))?;

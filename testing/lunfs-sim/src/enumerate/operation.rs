@@ -503,6 +503,7 @@ mod tests {
         "survey_hosts",
         "survey_path",
         "map_direct_read",
+        "migrate",
         "load_cache",
         "trim",
         "unlock_range",

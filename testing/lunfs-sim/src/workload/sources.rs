@@ -56,10 +56,7 @@ impl Worker {
         let (name, mut tree) = (self.pick_name(&directory), (*self.tree()).clone());
         let (path, model) = (format!("{directory}/{name}"), &self.world.model);
         let has_room = tree.nodes.len() < self.pace.names && !tree.nodes.contains_key(&path);
-        let Some(dir) = self
-            .id_at(&directory)
-            .filter(|_| has_room && self.volume.superblock().has_subextents())
-        else {
+        let (true, Some(dir)) = (has_room, self.id_at(&directory)) else {
             return self.change_names().await;
         };
         let number = model.new_file();

@@ -170,7 +170,7 @@ impl<'a> Sender<'a> {
             dir: self.policy.destination.dir.clone(),
             replicas: replicas.into(),
             action,
-            kept: Some(self.policy.link.keep.into()),
+            kept: self.policy.link.keep.into(),
             is_vm: pairs.source.vm.is_some(),
             has_new_source: self.policy.has_new_source,
             demotes_outdated: self.policy.is_switch,
@@ -220,13 +220,11 @@ impl<'a> Sender<'a> {
         let request = self.request(pairs, &pairs.replicas, Action::State);
         let Reply { states, names, paths, .. } = self.site.states(&request)?;
         pairs.states = states.iter().map(|state| state.parse()).collect::<Result<_>>()?;
-        // A site of 0.6.0 names none, and goes by our names.
         pairs.replicas.iter_mut().zip(names).for_each(|(replica, name)| replica.name = name);
-        for (index, Replica { name, disk, .. }) in pairs.replicas.iter().enumerate() {
-            let place = paths.get(index).unwrap_or(name);
+        for (Replica { disk, .. }, place) in pairs.replicas.iter().zip(&paths) {
             let first = self.taken.entry(place.clone()).or_insert_with(|| disk.clone());
             require!(
-                first == disk || pairs.source.vm.is_some() && !paths.is_empty(),
+                first == disk || pairs.source.vm.is_some(),
                 Invalid,
                 "{disk} would have the same replica as {first}: rename one, or give each volume a \
                  directory of its own with --to"
@@ -302,7 +300,7 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Returns the number of the new recovery point, unless the other site is of 0.6.0.
+    /// Returns the number of the new recovery point.
     fn conclude(&mut self, pairs: &Pairs, snapshot: &str) -> Result<Option<u64>> {
         let vm = SavedVm::of_point(&pairs.source.disks[0], snapshot)?;
         let kept = self.policy.link.keep.into();

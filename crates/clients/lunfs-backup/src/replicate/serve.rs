@@ -16,7 +16,7 @@ use lunfs_mover::{job, pairs, promotion, snapshots};
 use lunfs_terminal::out::{self, errln};
 
 use super::failover::Takeover;
-use super::site::{Action, Replica, Reply, Request, SILENCE_MAX};
+use super::site::{Action, Replica, Reply, Request, SILENCE_MAX, TOO_OLD};
 use super::{lookup, numbering};
 use crate::power;
 use crate::saved_vm::SavedVm;
@@ -29,8 +29,9 @@ pub fn run() -> Result<()> {
     let mut input = Input::stdin(Some(SILENCE_MAX))?;
     let mut line = String::new();
     input.by_ref().take(REQUEST_MAX).read_line(&mut line)?;
-    let request: Request = serde_json::from_str(&line)
-        .context("the request is invalid, or of a later version: upgrade this machine")?;
+    let request: Request = serde_json::from_str(&line).with_context(|| {
+        format!("the sender {TOO_OLD}. If it has a later one, upgrade this machine")
+    })?;
     let found = lookup::replicas(&request)?;
     let mut reply = Reply {
         names: found.iter().map(|found| found.name.clone()).collect(),
@@ -102,9 +103,7 @@ fn states(request: &Request, replicas: &[Disk]) -> Result<Vec<String>> {
             own.extend(pairs::admit(replica, claim, false).is_ok().then(|| replica.clone()));
         }
     }
-    if let Some(kept) = request.kept {
-        make_room(own, kept).unwrap_or_else(|why| errln!("old snapshots stay: {why:#}"));
-    }
+    make_room(own, request.kept).unwrap_or_else(|why| errln!("old snapshots stay: {why:#}"));
     replicas.iter().map(|replica| Ok(receive::state(replica)?.to_string())).collect()
 }
 

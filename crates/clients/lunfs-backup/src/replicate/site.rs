@@ -25,9 +25,10 @@ const SSH_OPTIONS: [&str; 4] =
     ["BatchMode=yes", "ConnectTimeout=20", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
 /// The exit code of ssh for its own failures.
 const UNREACHABLE: i32 = 255;
-/// Each end gives a request up if the other one is silent for this long. A sender of 0.6.0 is
-/// silent while it reads zeroes.
+/// Each end gives a request up if the other one is silent for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// What either end says of one before 0.7.0.
+pub const TOO_OLD: &str = "runs a lunfs before 0.7.0: upgrade it, and repeat the command";
 /// Small changes share one write.
 const BUFFER: usize = 64 << 10;
 
@@ -41,16 +42,12 @@ pub struct Request {
     /// What to do with them.
     pub action: Action,
     /// The snapshots that each replica keeps.
-    #[serde(default)]
-    pub kept: Option<usize>,
+    pub kept: usize,
     /// The disks are those of a VM, whose definition names their replicas.
-    #[serde(default)]
     pub is_vm: bool,
     /// They have replaced the disks that the replicas follow.
-    #[serde(default)]
     pub has_new_source: bool,
     /// Disks that a failover has replaced by the sender's become replicas.
-    #[serde(default)]
     pub demotes_outdated: bool,
 }
 
@@ -66,10 +63,8 @@ pub struct Replica {
     /// If that disk was a replica once: the path of its original.
     pub original: Option<String>,
     /// The identity of that disk, which a site on the same machine has too.
-    #[serde(default)]
     pub id: String,
-    /// The pairing of that disk; 0.6.0 sends none.
-    #[serde(default)]
+    /// The pairing of that disk.
     pub claim: Option<Pairing>,
 }
 
@@ -95,7 +90,7 @@ pub enum Action {
         /// Their VM.
         vm: Option<SavedVm>,
     },
-    /// Take their VM over. A site of 0.6.0 refuses this.
+    /// Take their VM over.
     Promote {
         /// The snapshot of its recovery point.
         snapshot: String,
@@ -173,6 +168,10 @@ impl<'a> Site<'a> {
         }
     }
 
+    fn name(&self) -> &'a str {
+        self.destination.hosts.get(self.current).map_or("the receiver", |host| host)
+    }
+
     fn command(&self) -> Result<Command> {
         let Some(host) = self.destination.hosts.get(self.current) else {
             let mut command = Command::new("/proc/self/exe");
@@ -195,6 +194,9 @@ impl<'a> Site<'a> {
                 None => self.ask(request, &mut |_| Ok(())),
             };
             match reply {
+                Ok(reply) if reply.paths.len() < reply.states.len() => {
+                    failures.push(format!("{} {TOO_OLD}", self.name()));
+                }
                 Ok(reply) if reply.states.len() == request.replicas.len() => return Ok(reply),
                 Ok(_) => failures.push("the other site has not answered for each disk".into()),
                 Err(why) => failures.push(format!("{why:#}")),
@@ -233,7 +235,7 @@ impl<'a> Site<'a> {
             (sent, output)
         });
         let output = output?;
-        let host = self.destination.hosts.get(self.current).map_or("the receiver", |host| host);
+        let host = self.name();
         let said = String::from_utf8_lossy(&output.stderr);
         let said =
             Vec::from_iter(said.lines().map(|line| line.trim().trim_start_matches("lunfs: ")))

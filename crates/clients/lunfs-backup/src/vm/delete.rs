@@ -25,9 +25,9 @@ use lunfs_ha::admin::workloads;
 use lunfs_paths::resolve;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::{decode, encode};
-use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::out::{self, outln};
 use lunfs_vm::census::Users;
-use lunfs_vm::libvirt::{Domain, TpmState, Xml, exports};
+use lunfs_vm::libvirt::{Domain, TpmState, Xml};
 use lunfs_vm::proxmox::Task;
 use lunfs_vm::{Attachment, File, Role, existing};
 
@@ -210,13 +210,6 @@ pub fn run(DeleteVm { vm, consent }: &DeleteVm, json: bool) -> Result<()> {
     let mut listed = plan(&managed).with_context(untouched)?;
     if !json {
         describe(&listed).iter().for_each(|line| outln!("{line}"));
-    }
-    if let Some(why) = managed
-        .drives()?
-        .iter()
-        .find_map(|(_, disk)| exports::ensure_no_older_host(&disk.mount).err())
-    {
-        errln!("warning: VMs outside HA that use these files may be unknown, since {why:#}");
     }
     if consent.is_given(&format!("Delete {vm}?"))? {
         if !consent.yes {

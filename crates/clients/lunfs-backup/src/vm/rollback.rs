@@ -32,7 +32,7 @@ use lunfs_sys::{FILE_EXPORTS, random_bytes};
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
 use lunfs_vm::libvirt::state::{give_to_swtpm, tpm_as_file};
-use lunfs_vm::libvirt::{Libvirt, TpmState, Xml, exports};
+use lunfs_vm::libvirt::{Libvirt, TpmState, Xml};
 use lunfs_vm::proxmox::Task;
 use lunfs_vm::{Attachment, File, Hypervisor as _, Role, ensure_settled};
 
@@ -182,10 +182,6 @@ pub fn run(
         managed.ensure_stopped()?;
         disks.iter().try_for_each(|disk| disk.check(Operation::Rollback))
     };
-    // Its hook would start the VM in spite of the marks.
-    for disk in disks {
-        exports::ensure_no_older_host(&disk.mount).with_context(unchanged)?;
-    }
     check().and_then(|()| ensure_own(&managed, disks, &states)).with_context(unchanged)?;
     let mut detached = managed.drives()?;
     for shown in disks.iter().map(Disk::shown).filter(|_| !with_detached) {

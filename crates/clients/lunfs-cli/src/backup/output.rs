@@ -54,10 +54,10 @@ record! {
         /// The data that was sent.
         #[unit(bytes)]
         pub transferred: u64,
-        /// The path of each replica at the other site; none if that has lunfs 0.6.0.
+        /// The path of each replica at the other site.
         #[each("an absolute path")]
         pub replicas: Vec<String>,
-        /// The number of the recovery point there; null without a new one, or with lunfs 0.6.0.
+        /// The number of the recovery point there; null without a new one.
         #[unit(id)]
         pub point: Option<u64>,
     }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_rules::ha::lock::{Mode, Outcome};
-use lunfs_rules::ha::records::{KNOWS_ANY_NAME, Needs, Wanted, Workload};
-use lunfs_rules::is_plain_name;
+use lunfs_rules::ha::records::{Needs, Wanted, Workload};
 use lunfs_sys::text::{decode, encode};
 use lunfs_terminal::out::errln;
 use lunfs_terminal::time;
@@ -72,9 +71,6 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
     if old.as_ref().is_some_and(|old| old.is_domain != is_domain) {
         refuse!(Exists, "{name} is a domain; remove it first to make it a command");
     }
-    if old.is_none() {
-        ensure_name_is_known(site, name)?;
-    }
     if !is_domain && old.is_none() {
         ensure_unique(site, name, None)?;
     }
@@ -108,23 +104,6 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
         Ok(())
     })?;
     domain.map_or(Ok(()), |domain| markers::mark(site, &domain))
-}
-
-/// Fails if the hook of an older lunfs would let a domain of this name start without its lock.
-fn ensure_name_is_known(site: &Site, name: &str) -> Result<()> {
-    if is_plain_name(name) {
-        return Ok(());
-    }
-    let reports = view::read_with(site, |_| false)?.reports;
-    let Some(old) = reports.iter().find(|report| report.version < KNOWS_ANY_NAME) else {
-        return Ok(());
-    };
-    refuse!(
-        Unsupported,
-        "lunfs on host {} accepts only letters, digits and ._-+:@ in a name; nothing was done. \
-         Upgrade it, or run `lunfs ha forget` if that machine is gone",
-        old.host
-    )
 }
 
 /// The mount point of the first disk of this machine's domain that is on a volume.

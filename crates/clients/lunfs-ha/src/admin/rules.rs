@@ -2,25 +2,17 @@
 
 use anyhow::Result;
 use lunfs_client::failure::{refuse, require};
-use lunfs_rules::ha::records::{KNOWS_CATALOG, Report};
 use lunfs_rules::ha::rules::{self, Demand, Rule};
 use lunfs_terminal::out::errln;
 
 use crate::site::Site;
 use crate::{table, view};
 
-/// Creates or replaces a rule, unless an agent would ignore it, or it contradicts another.
+/// Creates or replaces a rule, unless it contradicts another.
 pub fn add(site: &Site, name: &str, rule: Rule) -> Result<()> {
     let mut view = view::read(site)?;
     for workload in &rule.workloads {
         table::get(&mut view.table, workload)?;
-    }
-    let is_too_old = |report: &&Report| report.version < KNOWS_CATALOG && view.is_current(report);
-    if let Some(Report { host, .. }) = view.reports.iter().find(is_too_old) {
-        refuse!(
-            Unsupported,
-            "the agent of host {host} would not obey it: upgrade lunfs there first"
-        );
     }
     if let Demand::On(hosts) = &rule.demand {
         let members = view.members();

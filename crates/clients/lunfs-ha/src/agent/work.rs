@@ -9,7 +9,7 @@ use lunfs_client::failure::require;
 use lunfs_rules::ha::agent::{Failure, Job};
 use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::lock::Mode;
-use lunfs_rules::ha::records::{KNOWS_CATALOG, Needs, Report, Workload};
+use lunfs_rules::ha::records::{Needs, Report, Workload};
 use lunfs_sys::text::decode;
 use lunfs_vm::Hypervisor as _;
 use lunfs_vm::libvirt::{self, Domain, Libvirt, Xml, pools};
@@ -151,9 +151,7 @@ impl<'s> Work<'s> {
 
     /// The agent of the destination restores the snapshots, or else this one's next `Reconcile`.
     fn migrate(&self, to: &Report) -> Result<()> {
-        if to.version >= KNOWS_CATALOG {
-            snapshots::lift(self.site, &self.domain)?;
-        }
+        snapshots::lift(self.site, &self.domain)?;
         self.domain.migrate(&to.uri)
     }
 

@@ -108,7 +108,7 @@ fn of_export(export: &Export) -> Option<Cause> {
         Some(ExportState::GuestRefused) if export.clients <= 1 => (Kind::DeadDisk, "refuses it"),
         Some(ExportState::GuestWaits) => (Kind::DiskWaits, "lets its requests wait"),
         Some(ExportState::WriteProtected) => (Kind::DiskWaits, "refuses writes"),
-        _ if export.waits_for_space == Some(true) => (Kind::DiskWaits, "waits for free space"),
+        _ if export.waits_for_space => (Kind::DiskWaits, "waits for free space"),
         _ => return None,
     };
     Some(Cause::new(kind, format!("the export {} {what}", export.socket)))

@@ -309,7 +309,7 @@ impl<'a> Transfer<'a> {
         if !self.from.is_shared {
             return Ok(());
         }
-        let features = self.to.call(request::Info)?.properties.features.unwrap_or_default();
+        let features = self.to.call(request::Info)?.properties.features;
         let has_them = features.iter().any(|name| name == Feature::Anchors.name());
         require!(
             has_them,

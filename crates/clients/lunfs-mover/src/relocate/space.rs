@@ -91,13 +91,13 @@ pub fn estimate(disk: &Disk, unit: u64) -> Result<u64> {
         };
     }
     Ok(match found.thick {
-        Some(true) => with_provisioning(
+        true => with_provisioning(
             data,
             found.size + map_of(found.size, 1),
             count,
             traits::is_allocated(disk)?,
         ),
-        _ => data,
+        false => data,
     })
 }
 
@@ -164,7 +164,7 @@ impl<'a> SourceWatch<'a> {
             self.disk.shown(),
             available >> 20
         );
-        Ok((available < reserve && found.writer.flatten().is_some()).then_some(why))
+        Ok((available < reserve && found.writer.is_some()).then_some(why))
     }
 
     /// Fails if a move would have to give up at once.
@@ -199,7 +199,7 @@ impl<'a> SourceWatch<'a> {
 
 /// Whether the snapshots of an interrupted move may starve its guest before anything looks again.
 pub fn is_source_low(disk: &Disk) -> Result<bool> {
-    let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer.flatten();
+    let writer = disk.call(request::Disk { path: disk.path(), space: false })?.writer;
     Ok(writer.is_some() && Room::of(disk)?.spare(1)? == 0)
 }
 

@@ -93,7 +93,7 @@ fn export(real: &Path, socket: &str, start: Start<'_>) -> Result<()> {
     // A guest holds its disk only once it has sent a request, so the other export is all that shows
     // a VM that is paused or just booting. Of two that start at once, at least one sees the other.
     let NewExport { warning, .. } = serde_json::from_slice(&reply)?;
-    let Some(other) = warning.flatten().filter(|_| !start.is_incoming) else { return Ok(()) };
+    let (Some(other), false) = (warning, start.is_incoming) else { return Ok(()) };
     run(lunfs().args(["unexport", socket]))?;
     refuse!(Busy, "{other}: stop its VM there, or else `lunfs unexport` it there")
 }

@@ -7,15 +7,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_api::ErrorKind;
-use lunfs_api::reply::HostState;
-use lunfs_api::request;
-use lunfs_client::disk::{Disk, call};
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::{failure_of, is_no_disk, refuse, require};
 use lunfs_client::local_files::read_note;
 use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{finish, resolve, series};
 use lunfs_rules::advice;
-use lunfs_sys::{Mount, SOCKET_EXPORTS};
+use lunfs_sys::SOCKET_EXPORTS;
 use lunfs_terminal::out::errln;
 
 use super::domain::{Domain, running};
@@ -128,17 +126,6 @@ impl switch::Files for Volumes {
     }
 }
 
-/// Fails if a machine with the hook of 0.6.0 or earlier has a volume mounted.
-pub fn ensure_no_older_host(mount: &Mount) -> Result<()> {
-    let mut hosts = call(mount, request::Hosts)?;
-    hosts.retain(|host| matches!(host.state, HostState::Live | HostState::Joining));
-    let mut hosts = hosts.into_iter().filter_map(|host| host.heartbeat);
-    match hosts.find(|host| host.manages_sockets != Some(true)) {
-        Some(old) => refuse!(Unsupported, "host {} runs a lunfs before 0.7.0", old.name),
-        None => Ok(()),
-    }
-}
-
 impl vhost::Disks for Volumes {
     fn ensure_fit(&self, path: &str) -> Result<()> {
         let disk = Disk::find(&finish::usable(Path::new(path))?)?;
@@ -149,8 +136,7 @@ impl vhost::Disks for Volumes {
             history => history?,
         };
         require!(disk.xattr(SHARED_XATTR)?.is_none(), Unsupported, "it is a shared disk");
-        // Such a machine would start no export for the domain, and its QEMU would wait for good.
-        ensure_no_older_host(&disk.mount)
+        Ok(())
     }
 
     fn serial_of(&self, path: &str) -> Result<String> {

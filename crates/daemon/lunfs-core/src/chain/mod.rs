@@ -304,7 +304,6 @@ impl Chains {
 
     /// The top of a disk. The caller holds the disk's guard.
     pub(crate) fn top_of(&self, disk: FileId) -> Result<FileId> {
-        // Commands of released versions match the words "not a disk".
         let inode = self.inodes.current(disk);
         let top = inode.top.ok_or_else(|| match inode.nlink {
             0 => Error::new(Kind::Stale, format!("the disk at {} is gone", disk.addr)),

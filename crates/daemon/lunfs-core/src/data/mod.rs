@@ -88,8 +88,6 @@ pub struct DataPath {
     inodes: Rc<Inodes>,
     chains: Rc<Chains>,
     replays: tokio::sync::Semaphore,
-    /// The mount has the option `offload`, which is only reported.
-    pub has_offload_option: std::cell::Cell<bool>,
     /// The tops of the disks that transfers write.
     pub(crate) transfer_targets: std::cell::RefCell<std::collections::BTreeMap<FileId, FileId>>,
 }
@@ -118,7 +116,6 @@ impl DataPath {
             store: store.clone(),
             inodes: inodes.clone(),
             chains: chains.clone(),
-            has_offload_option: false.into(),
             replays: tokio::sync::Semaphore::new(REPLAYS_MAX),
             transfer_targets: Default::default(),
         })

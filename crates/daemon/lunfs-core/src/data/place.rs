@@ -26,7 +26,7 @@ impl DataPath {
     pub(super) fn layout_of(&self, inode: &Inode) -> Layout {
         Layout {
             size: inode.size,
-            may_split: inode.kind == FileKind::Layer && self.members.may_write_subextents(),
+            may_split: inode.kind == FileKind::Layer,
             has_backing: inode.layer.below.is_some(),
             is_stream: false,
             is_log: false,
@@ -43,6 +43,7 @@ impl DataPath {
         old: &MapEntry,
         touched: &Range<u64>,
     ) -> Result<NewSpace> {
+        assert!(self.members.is_migrated(), "older hosts could not read subextents (R27)");
         let missing = match layout.place(index, old, touched) {
             Placement::Add(missing) => missing,
             Placement::Replace(len) => match self.reserve_whole(len, layout.purpose).await {

@@ -6,17 +6,14 @@ use lunfs_format::Holder;
 use super::BlockFile;
 use super::machine::Client;
 use super::redo_log::{
-    Change, DeadLog, Header, RedoLog, WaitingVm, had_another_file, is_restored, last_values, within,
+    Change, DeadLog, Header, RedoLog, had_another_file, is_restored, last_values, within,
 };
 use super::resumption::{Refusal, Resumption};
-use super::served::list_older_log;
 use crate::chain::effect::{Changes, Effect};
 use crate::error::{Error, Kind, Result};
 use crate::file::listings::Listing;
 use crate::types::Boxed;
 
-/// The longest change that is compared with the file.
-const COMPARED_MAX: u64 = 64 << 20;
 /// How many daemons of other mounts may die during one admission.
 const DEATHS_MAX: u32 = 8;
 
@@ -35,11 +32,7 @@ impl BlockFile {
                 if log.is_refused(client)? {
                     return Err(Error::new(Kind::Stale, "another writer has used the disk since"));
                 }
-                let dead = log.lock_dead_log(client)?;
-                if dead.is_some() || WaitingVm::at(log.location.clone(), self.id)?.is_some() {
-                    list_older_log(&self.volume, self.id, &log.location).await?;
-                }
-                let dead = match dead {
+                let dead = match log.lock_dead_log(client)? {
                     Some(dead) => Some(self.resume_with_log(log, client, dead).await?),
                     None => self.acquire_without_log(log, client).await.map(|()| None)?,
                 };
@@ -143,25 +136,21 @@ impl BlockFile {
         let volume = &self.volume;
         let _operation = volume.lifecycle.operation()?;
         let ctime = volume.files.getattr(self.id).await?.ctime;
-        let sees_all_writers = !listings.is_empty()
-            && listings.iter().all(|listing| listing.sees_all_writers)
-            && !volume.members.has_older_machines().await?;
+        let sees_all_writers =
+            !listings.is_empty() && listings.iter().all(|listing| listing.sees_all_writers);
         let _guard = volume.locks.acquire(self.id).await?;
-        let is_older = log.is_some_and(|log| !log.has_listing);
         let changes = listings.iter().map(|listing| listing.changes).reduce(Changes::and);
-        // A daemon before 0.5.0 kept its entries while the other clients wrote.
-        let unseen = Changes { is_written: is_older && self.is_shared(), cut_to: None };
         let is_uninformed = listings.iter().any(|listing| listing.has_uninformed);
         let is_logged = !is_uninformed && listings.iter().any(|listing| listing.has_log);
         Ok(Resumption {
             // The first client that returns decides for all of its daemon.
-            is_shared: self.is_shared() && (is_older || listings.iter().all(|it| !it.is_exclusive)),
+            is_shared: self.is_shared() && listings.iter().all(|it| !it.is_exclusive),
             is_log_missing: log.is_none() && is_logged,
             is_restored: log.is_some_and(|log| is_restored(volume, ctime, log.durable_ctime)),
             has_unreported_loss: log.is_none()
                 && (is_uninformed || self.has_flush_failed_since(listings)),
             replay_end: 0,
-            changes: changes.map(|changes| changes.and(unseen)),
+            changes,
             is_last_user: volume.disks.is_last_user(self.id, daemons).await?,
             has_unseen_machines: volume.key().is_some() && !sees_all_writers,
         })
@@ -249,24 +238,7 @@ impl BlockFile {
     async fn changes_to_replay(&self, dead: &DeadLog) -> Result<Vec<Change>> {
         let size = self.size().await?;
         let inside = Vec::from_iter(dead.changes.iter().filter_map(|change| within(change, size)));
-        let mut changes = Vec::new();
-        for change in last_values(inside.iter()) {
-            // Daemons before 0.5.0 log for shared exports, whose clients resume only if no replay
-            // is needed.
-            if !self.is_shared() || !self.has_bytes_of(&change).await? {
-                changes.push(change);
-            }
-        }
-        Ok(changes)
-    }
-
-    async fn has_bytes_of(&self, change: &Change) -> Result<bool> {
-        let (at, len @ ..=COMPARED_MAX) = change.range() else { return Ok(false) };
-        let found = self.volume.data.read(self.id, at, len as usize).await?;
-        Ok(match change {
-            Change::Write { bytes, .. } => found == *bytes,
-            Change::Zero { .. } => found.iter().all(|byte| *byte == 0),
-        })
+        Ok(last_values(inside.iter()))
     }
 
     async fn acquire_for(&self, dead: &mut DeadLog) -> Result<()> {

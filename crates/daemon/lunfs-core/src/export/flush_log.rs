@@ -4,8 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_format::Feature;
-
 use super::BlockFile;
 use super::redo_log::RedoLog;
 use crate::env::Instant;
@@ -35,7 +33,6 @@ impl BlockFile {
         let volume = &self.volume;
         let wanted = volume.inodes.flush_log_limits.get().commits;
         let is_due = volume.inodes.last_top(self.id).is_some()
-            && volume.members.upgrade_state().has(Feature::FlushLogs)
             && !log.buffer.has_flush_log()
             && self.commits.reaches(wanted, volume.device.now());
         let Some(blocks) = is_due.then(|| volume.inodes.new_flush_log_blocks()).flatten() else {

@@ -23,7 +23,6 @@ use siphasher::sip::SipHasher24;
 use super::BlockFile;
 use super::machine::Client;
 use crate::error::{Error, Kind, Result};
-use crate::range_lock::ignores_writer_lock;
 use crate::types::{Boxed, FileId, XattrMode};
 use crate::volume::Volume;
 
@@ -277,7 +276,7 @@ impl BlockFile {
         let locked = self.lock_writer().await;
         let is_taken = locked.as_ref().is_err_and(|e| e.kind == Kind::Locked);
         let waits = guest.waits.replace(guest.waits.get().saturating_add(is_taken.into()));
-        let record = self.trusted_record().await?;
+        let record = self.record().await?;
         let is_handed_over = record.is_some_and(Record::is_handed_over);
         // Only at the second attempt: a guest that is refused has the lock for a moment.
         let has_rival = is_taken && waits > 0 && !(is_handed_over && guest.owns(record));
@@ -357,14 +356,6 @@ impl BlockFile {
             drop(self.volume.chains.hand_over(self.id).await);
         }
         Ok(())
-    }
-
-    /// An older version may have served the source, and then `running` is of an earlier guest.
-    async fn trusted_record(&self) -> Result<Option<Record>> {
-        let record = self.record().await?;
-        let is_outdated = record.is_some_and(|it| it.is_running)
-            && self.volume.file_locks.range_locks(self.id).await?.iter().any(ignores_writer_lock);
-        Ok(record.filter(|_| !is_outdated))
     }
 
     async fn record(&self) -> Result<Option<Record>> {

@@ -53,5 +53,5 @@ pub use file::{BlockFile, ImageProbe, Writable};
 pub use guest::{Admission, Guest, Origin, Position, Rings, forget_guest};
 pub use handles::{Handle, HandleTable, Handles, TableStore, handle_id};
 pub use resumption::{Refusal, Resumption};
-pub use served::{list_older_log, unlist_all};
+pub use served::unlist_all;
 pub use writer::{Attachment, holders};

@@ -22,8 +22,8 @@ pub struct Resumption {
     pub changes: Option<Changes>,
     /// Whether the disk's last user was its daemon. `None`: the file has no user.
     pub is_last_user: Option<bool>,
-    /// Other machines can write without a note: a shared disk, or with a version before 0.5.0. Such
-    /// writes show only in the user, or in the redo logs of their own machine.
+    /// Other machines can write without a note: it is a disk. Such writes show only in the user, or
+    /// in the redo logs of their own machine.
     pub has_unseen_machines: bool,
 }
 
@@ -71,8 +71,7 @@ impl fmt::Display for Refusal {
             Refusal::Replaced => "the disk was emptied, or replaced by an older one",
             Refusal::Written => "the disk has another writer between the two daemons",
             Refusal::Unprotected => {
-                "other machines can write a shared disk unnoticed, and a plain file while a host \
-                 is older than 0.5.0, and its export is not --shared"
+                "other machines can write a shared disk unnoticed, and its export is not --shared"
             }
             Refusal::FlushFailed => {
                 "the storage failed to flush, and it may have missed that error"

@@ -9,17 +9,16 @@
 use std::hash::Hasher as _;
 
 use lunfs_format::Holder;
-use lunfs_format::xattr::{CLIENTS_XATTR, SERVED_XATTR};
+use lunfs_format::xattr::CLIENTS_XATTR;
 use siphasher::sip::SipHasher24;
 
 use super::BlockFile;
 use super::machine::Client;
-use super::redo_log::{LogLocation, RedoLog, nanoseconds};
+use super::redo_log::{LogLocation, RedoLog};
 use crate::error::{Error, Kind, Result};
 use crate::file::attributes::read_value;
-use crate::file::listings::{self, Listing, numbers};
+use crate::file::listings::{self, Listing};
 use crate::inode::ensure_file;
-use crate::store::load::HeldTree;
 use crate::types::FileId;
 use crate::volume::Volume;
 
@@ -36,21 +35,12 @@ impl BlockFile {
     pub(super) async fn listings_of(&self, client: Option<Client>) -> Result<Vec<Listing>> {
         let Some((log, client)) = self.redo_log().zip(client) else { return Ok(Vec::new()) };
         let reading = self.volume.inodes.with_metadata(self.id, async |view| {
-            let read = |name| read_value(view, &view.inode.xattrs, name);
-            let mut all = listings::decode(&read(CLIENTS_XATTR).await?.unwrap_or_default());
-            all.extend(self.decode_older(&read(SERVED_XATTR).await?.unwrap_or_default()));
-            Ok(all)
+            let value = read_value(view, &view.inode.xattrs, CLIENTS_XATTR).await?;
+            Ok(listings::decode(&value.unwrap_or_default()))
         });
         let (mut all, key) = (reading.await?, log_key(&log.location)?);
         all.retain(|it| it.key == key && it.processes.contains(&process_of(&client)));
         Ok(all)
-    }
-
-    fn decode_older(&self, value: &[u8]) -> Option<Listing> {
-        let (fields, failed_flushes) = (numbers(value), self.machine.failed_flushes());
-        let (&key, rest) = fields.split_first()?;
-        let processes = rest.as_chunks().0.to_vec();
-        Some(Listing { key, has_log: true, failed_flushes, processes, ..Listing::default() })
     }
 
     /// Lists the clients of the log, except for one connection of `leaving`.
@@ -60,8 +50,7 @@ impl BlockFile {
             "the clients of the log do not change meanwhile"
         );
         let new = new_listing(self.volume.me(), &log.location, &log.clients_without(leaving))?;
-        let sees_all_writers =
-            !self.is_disk && self.volume.members.has_older_machines().await == Ok(false);
+        let sees_all_writers = !self.is_disk;
         let (has_log, is_exclusive) = (log.owns_file(), !self.is_shared());
         let has_uninformed = log.has_uninformed_absentee(leaving);
         let own = Listing { has_log, is_exclusive, sees_all_writers, has_uninformed, ..new };
@@ -90,27 +79,9 @@ impl BlockFile {
                 ended.extend((!listing.processes.is_empty()).then_some(listing));
             }
         }
-        if own.has_log {
-            self.remove_older_list(&own).await?;
-        }
         ended.drain(..ended.len().saturating_sub(ENDED_MAX));
         live.extend((!own.processes.is_empty()).then_some(own));
         Ok([ended, live].concat())
-    }
-
-    /// Removes the list of an older daemon of this machine once one of its clients has resumed.
-    /// The caller holds the guard.
-    async fn remove_older_list(&self, own: &Listing) -> Result<()> {
-        let (volume, id) = (&self.volume, self.id);
-        let (store, inode) = (HeldTree { store: &volume.store, id }, volume.inodes.current_ref(id));
-        let value = read_value(&store, &inode.xattrs, SERVED_XATTR).await?.unwrap_or_default();
-        let is_superseded = |old: Listing| {
-            old.key == own.key && old.processes.iter().any(|it| own.processes.contains(it))
-        };
-        match self.decode_older(&value).is_some_and(is_superseded) {
-            true => volume.files.replace_xattr_held(id, SERVED_XATTR, None).await,
-            false => Ok(()),
-        }
     }
 
     /// Removes a client whose writes are durable from the listing, and then from the log. After a
@@ -134,20 +105,6 @@ fn new_listing(host: Holder, log: &LogLocation, clients: &[Client]) -> Result<Li
     let (key, failed_flushes) = (log_key(log)?, log.machine.failed_flushes());
     let logged = Listing { has_log: true, is_exclusive: true, ..Listing::default() };
     Ok(Listing { host, key, failed_flushes, processes, ..logged })
-}
-
-/// Gives the log of a daemon before 0.5.0 a listing, which sees the changes from now on.
-pub async fn list_older_log(volume: &Volume, file: FileId, log: &LogLocation) -> Result<()> {
-    let Some(header) = log.header()?.filter(|it| !it.has_listing) else { return Ok(()) };
-    let Some(host) = header.served_by() else { return Ok(()) };
-    let mut listing = new_listing(host, log, &header.clients)?;
-    let mtime = nanoseconds(volume.files.getattr(file).await?.mtime);
-    listing.changes.is_written = ![0, mtime].contains(&header.partial_replay_mtime);
-    let add = async |mut all: Vec<Listing>| {
-        all.extend(all.iter().all(|it| it.host != host).then(|| listing.clone()));
-        Ok(all)
-    };
-    edit_listings(volume, file, add).await
 }
 
 /// Changes the listings of a file, durably. `edit` runs under its guard, after a write-back.

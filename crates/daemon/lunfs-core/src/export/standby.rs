@@ -20,7 +20,6 @@ use super::BlockFile;
 use super::machine::Client;
 use super::writer::{Attachment, is_taken, remove};
 use crate::error::{Error, Kind, Result};
-use crate::range_lock::ignores_writer_lock;
 use crate::types::Boxed;
 
 /// How long the first write of an NBD client waits for the source to disconnect, and the interval
@@ -71,10 +70,6 @@ impl BlockFile {
             || log.clients()?.iter().any(|it| it.is(client))
             || log.is_refused(client)?
         {
-            return Ok(false);
-        }
-        // Such a source would not say that it has stopped.
-        if self.volume.file_locks.range_locks(self.id).await?.iter().any(ignores_writer_lock) {
             return Ok(false);
         }
         if self.standbys.borrow().is_empty() {

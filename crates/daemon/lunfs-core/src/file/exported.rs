@@ -10,7 +10,7 @@ use crate::types::FileId;
 
 /// Set in the handle of an export's locks. Handles of open files count up from 1.
 pub(crate) const EXPORT: u64 = 1 << 63;
-/// Set in the handle of a process's image locks by versions that give a disk up with `WRITE_BYTE`.
+/// Set in the handle of a process's image locks. Its host gives the disk up with `WRITE_BYTE`.
 pub(crate) const GIVES_UP: u64 = 1 << 61;
 /// Set in the handles of a file export's clients.
 pub(crate) const THROUGH_EXPORT: u64 = 1 << 60;

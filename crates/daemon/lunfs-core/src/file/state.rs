@@ -244,11 +244,6 @@ impl<S: NodeStore> Reading<'_, S> {
                 _ => Condition::ExportedElsewhere,
             };
             self.add_user(condition, host, lock.pid);
-            let keeps_disk = !is_of_daemon(lock)
-                && (lock.handle & GIVES_UP == 0 && lock.first > 0 && lock.last == WRITE_BYTE);
-            if keeps_disk && !is_local && self.of.inode.user == Some(host) {
-                self.add_user(Condition::OlderVm, host, lock.pid);
-            }
         }
         Ok(())
     }

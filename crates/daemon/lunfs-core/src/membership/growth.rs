@@ -57,16 +57,15 @@ fn obstacle(seen: &SlotReading, blocks: u64, readiness: Readiness) -> Option<Str
     let Some(host) = heartbeat else {
         return Some(format!("slot {slot} is damaged and needs `lunfs check --repair`"));
     };
-    let why = match host.device_blocks {
-        _ if !is_running(host) => return None,
-        0 => "runs an older version: upgrade lunfs there, and run `lunfs restart`".into(),
-        seen if seen < blocks => {
-            format!("sees a device of only {} MiB: rescan it on that machine", mebibytes(seen))
-        }
-        _ if readiness == Readiness::AcceptsAddresses && host.geometry_epoch < blocks => {
-            "has not confirmed the new size".into()
-        }
-        _ => return None,
+    let why = if !is_running(host) {
+        return None;
+    } else if host.device_blocks < blocks {
+        let seen = mebibytes(host.device_blocks);
+        format!("sees a device of only {seen} MiB: rescan it on that machine")
+    } else if readiness == Readiness::AcceptsAddresses && host.geometry_epoch < blocks {
+        "has not confirmed the new size".into()
+    } else {
+        return None;
     };
     Some(format!("host {:?} (slot {slot}) {why}", host.name))
 }

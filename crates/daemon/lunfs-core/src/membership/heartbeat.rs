@@ -84,7 +84,8 @@ impl Membership {
         let until = self.permit_heartbeat().await?;
         let intent = self.intent.get();
         let progress = self.progress.get();
-        let (identity, machine) = (&self.options.identity, self.published_machine());
+        let identity = &self.options.identity;
+        let machine = identity.machine_on(self.sb.volume);
         let (expect, image) = {
             let mut live = self.live.borrow_mut();
             let live = live.as_mut().expect("heartbeats begin after the slot is taken");

@@ -269,7 +269,7 @@ impl Membership {
             nonce: self.heartbeat_nonce(),
             run: identity.run,
             boot: identity.boot,
-            machine: self.published_machine(),
+            machine: identity.machine_on(self.sb.volume),
             program_only: true,
             name: self.options.name.clone(),
             timing: self.sb.timing,

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use lunfs_format::{Feature, Heartbeat, HeartbeatState, Holder, SlotNo};
+use lunfs_format::{Heartbeat, HeartbeatState, Holder, SlotNo};
 use lunfs_rules::rejoin::Refusal;
 
 use super::Membership;
 use super::claim::{Verdict, holder_of};
 use super::join::heartbeats;
-use super::liveness::{claim_wait, foreign, lease};
+use super::liveness::foreign;
 use super::monitor::POLL_INTERVAL;
 use super::slots::is_running;
 use crate::error::{Error, Kind, Result};
@@ -56,27 +56,10 @@ impl Membership {
             _ if seen.incarnation > own => None,
             _ if seen.incarnation < own => Some(Refusal::RolledBack),
             HeartbeatState::Free => Some(Refusal::RolledBack),
-            HeartbeatState::Claimed if self.implies_order(seen) => Some(Refusal::Ordered),
             _ => None,
         };
         self.rejoin_refusal.set(self.rejoin_refusal.get().or(refusal));
         self.device.self_fence(foreign(seen))
-    }
-
-    /// Whether this claim of our slot stands for a fence order, which versions up to 0.5.0 do not
-    /// store. An early claim is only a hint: the clock of a paused machine may have stood still.
-    fn implies_order(&self, claimed: &Heartbeat) -> bool {
-        let timing = self.sb.timing;
-        // The last heartbeat has landed at most one lease before it completed.
-        let silence = self.device.now().since(self.last_heartbeat.get()) + lease(timing);
-        silence < claim_wait(timing) && !claimed.claimer.is_some_and(|it| self.stores_orders(it))
-    }
-
-    /// Whether a host is known to store fence orders. They came with the feature `anchors`.
-    fn stores_orders(&self, host: Holder) -> bool {
-        let seen = self.last_seen(host.slot).filter(|seen| holder_of(seen) == host);
-        self.upgrade_state().has(Feature::Anchors)
-            || seen.is_some_and(|seen| seen.knows(Feature::Anchors))
     }
 
     async fn fence_now(&self, host: Holder) -> Result<()> {

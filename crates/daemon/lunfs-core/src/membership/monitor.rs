@@ -15,7 +15,6 @@ use crate::env::{Instant, ProcessState};
 use crate::error::{Error, Kind};
 use crate::intent::OVERLAP_MAX;
 use crate::reservation::Finding;
-use crate::types::Identity;
 
 /// Poll interval for a slot that an operation is waiting for.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
@@ -272,20 +271,6 @@ impl Membership {
         peer.is_some_and(|peer| peer.observation.is_silent())
     }
 
-    /// The machine identity to publish in our slot. On a block device, version 0.1.0 fences and
-    /// recovers only hosts that publish the plain machine id. If such a host is live on this
-    /// machine, its slot already discloses that id.
-    pub(crate) fn published_machine(&self) -> [u8; 16] {
-        let identity = &self.options.identity;
-        let monitored = self.monitored.borrow();
-        let mut seen = monitored.values().map(|peer| peer.observation.seen());
-        if seen.any(|heartbeat| is_local_legacy_host(heartbeat, identity)) {
-            identity.machine_id
-        } else {
-            identity.machine_on(self.sb.volume)
-        }
-    }
-
     /// Records that this host has a slot and now sends heartbeats.
     pub(crate) fn begin_heartbeats(&self, now: Instant) {
         self.last_heartbeat.set(now);
@@ -414,14 +399,6 @@ fn has_same_heartbeat(a: &Heartbeat, b: &Heartbeat) -> bool {
 
 fn is_declared_dead(heartbeat: &Heartbeat) -> bool {
     matches!(heartbeat.state, HeartbeatState::Dead | HeartbeatState::Claimed)
-}
-
-/// Whether this is a host of version 0.1.0 on our machine. Later versions set `program_only`
-/// while alive; otherwise two of them that publish the plain machine id would mistake each other
-/// for old hosts and publish it permanently.
-fn is_local_legacy_host(heartbeat: &Heartbeat, identity: &Identity) -> bool {
-    let is_here = heartbeat.boot == identity.boot && heartbeat.machine == identity.machine_id;
-    identity.machine_id != [0; 16] && is_here && is_running(heartbeat) && !heartbeat.program_only
 }
 
 /// A failed recovery. It is retried after a pause. Once it has been failing for the silence

@@ -22,12 +22,6 @@ impl Membership {
         Ok(heartbeats(&seen).filter(is_other).map(holder_of).collect())
     }
 
-    /// Whether a host before 0.5.0, dead or alive, has a slot of a volume for several machines.
-    pub(crate) async fn has_older_machines(&self) -> Result<bool> {
-        Ok(self.array.is_some()
-            && self.hosts_in_used_slots().await?.iter().any(Heartbeat::may_precede_notes))
-    }
-
     /// Whether it is known without I/O that no other host runs.
     pub(crate) fn is_alone(&self) -> bool {
         self.array.is_none() && self.device.env.fence.is_alone(self.slot(), self.sb.slot_count)

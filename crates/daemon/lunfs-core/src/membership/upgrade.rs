@@ -21,12 +21,14 @@ use lunfs_format::{
 use tokio::sync::Mutex;
 
 use super::Membership;
+use super::claim::holder_of;
 use super::join::{SILENCES_MAX, heartbeats};
 use super::liveness::{claim_wait, interval};
 use super::offline::{region_of, scan};
 use super::slots::{SlotReading, is_running};
 use crate::env::Env;
 use crate::error::{Error, Kind, Result};
+use crate::waits::waiting_for;
 
 /// Free slots that are sealed at once: heartbeats queue after their compare-and-writes.
 const SEAL_BATCH: usize = 16;
@@ -128,7 +130,7 @@ fn refusal(seen: &[SlotReading], demand: Demand, state: Upgrade) -> Error {
             Obstacle::UnsealedFree => return None,
             Obstacle::Damaged => format!("slot {slot} is damaged and needs `lunfs check --repair`"),
             _ if heartbeat.as_ref().is_some_and(is_running) => {
-                format!("{host} runs an older version")
+                format!("{host} has an older version than 0.7.0")
             }
             _ => format!("{host} of an older version is dead and not recovered yet"),
         })
@@ -144,8 +146,8 @@ fn refusal(seen: &[SlotReading], demand: Demand, state: Upgrade) -> Error {
         }
     };
     let why = format!(
-        "{}; {done}. Upgrade lunfs on every machine and run `lunfs restart` there, let a mounted \
-         host recover the dead ones, and try again",
+        "{}; {done}. Where such a host runs, unmount it, or install 0.7.0 and run `lunfs restart`. \
+         A writable mount recovers the dead ones",
         all.join(", ")
     );
     Error::new(Kind::Busy, why)
@@ -177,10 +179,9 @@ pub async fn seal_unmounted(env: &Env, sb: &Superblock, feature: Feature) -> Res
 }
 
 impl Membership {
-    /// Whether map entries with subextents may be written. Once true, it stays true. Other hosts
-    /// may write them a few seconds earlier.
-    pub(crate) fn may_write_subextents(&self) -> bool {
-        self.upgrade_state().has(Feature::Subextents)
+    /// Whether the volume has the features that all writes rely on. Once true, it stays true.
+    pub(crate) fn is_migrated(&self) -> bool {
+        self.upgrade_state().has(Feature::REQUIRED)
     }
 
     /// How far the volume is known to have been upgraded.
@@ -213,7 +214,7 @@ impl Membership {
     }
 
     /// Reads the state of the upgrade once.
-    pub(crate) async fn poll_upgrade(&self) -> Result<()> {
+    async fn poll_upgrade(&self) -> Result<()> {
         let state = self.read_upgrade().await?;
         if state > self.upgrade_state() {
             // The block may only be cached. No use of a feature may outlive it in a crash.
@@ -249,6 +250,32 @@ impl Membership {
             self.upgrade.own_seal.set(Some(demand.feature));
             self.heartbeat_now.notify_one();
         }
+    }
+
+    /// Takes over the dead hosts of older versions. Returns early if one of them proves alive,
+    /// which the upgrade then names.
+    pub(crate) async fn recover_older_hosts(&self) -> Result<()> {
+        let _wait = waiting_for("hosts of older versions to be taken over; see `lunfs hosts`");
+        let began = self.device.now();
+        let limit = SILENCES_MAX * claim_wait(self.sb.timing) + self.claim_limit();
+        let is_older =
+            |host: &&Heartbeat| obstacle(Some(host), Demand::NEWEST) >= Some(Obstacle::OlderHost);
+        while !self.device.is_wait_over(began, limit) {
+            let seen = self.scan_used().await?;
+            let older = Vec::from_iter(heartbeats(&seen).filter(is_older).map(holder_of));
+            if older.is_empty() || older.iter().any(|host| self.was_alive_after(*host, began)) {
+                break;
+            }
+            for host in older {
+                self.recover_if_dead(host.slot).await?;
+                if let Some(why) = self.obstacle(host, began) {
+                    let what = format!("the older host in slot {} is not recovered", host.slot);
+                    return Err(Error::new(why.kind, format!("{what}: {}", why.what)));
+                }
+            }
+            self.device.sleep_with_jitter(interval(self.sb.timing) / 4).await;
+        }
+        Ok(())
     }
 
     /// Fails, naming them, if slots have hosts of an older version, dead or alive.

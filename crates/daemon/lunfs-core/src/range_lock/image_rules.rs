@@ -20,7 +20,7 @@ use lunfs_format::{LockCall, RangeLock, RangeMode};
 pub(crate) use crate::file::exported::EXPORT;
 use crate::file::exported::{AWAITED, CREATING, VM_OPEN, snapshot_byte};
 
-/// Also set in the handle by versions that know the writer lock.
+/// Also set in the handle: 0.7.0 takes an export without it for one that has no writer lock.
 const KNOWS_WRITER: u64 = 1 << 62;
 /// The byte of the writer lock. QEMU has no permission with its number.
 const WRITER: u64 = 199;
@@ -85,11 +85,6 @@ pub(crate) fn handle_of(export: u64) -> u64 {
 pub fn writable_export(lock: &RangeLock) -> Option<u64> {
     let is_writable = lock.handle & EXPORT != 0 && covers(lock, USED + WRITE);
     is_writable.then_some(lock.handle & !(EXPORT | KNOWS_WRITER))
-}
-
-/// Whether the lock is that of a writable export whose version takes no writer lock.
-pub fn ignores_writer_lock(lock: &RangeLock) -> bool {
-    writable_export(lock).is_some() && lock.handle & KNOWS_WRITER == 0
 }
 
 pub(crate) fn is_writer_lock(lock: &RangeLock) -> bool {
@@ -171,14 +166,12 @@ mod tests {
         assert!(!writer.conflicts_with(&held((0, LOCK_LAST), 5)), "the lock of a process");
         let export = ImageUse { part: ImagePart::Permissions, ..writer };
         assert!(!export.conflicts_with(&held((199, 199), handle_of(2))));
-        for (range, handle, id, is_older) in [
-            ((100, 101), handle_of(2), Some(2), false),
-            ((100, 101), EXPORT | 2, Some(2), true),
-            ((100, 100), EXPORT | 2, None, false),
-            ((100, 101), 2, None, false),
+        for (range, handle, id) in [
+            ((100, 101), handle_of(2), Some(2)),
+            ((100, 100), handle_of(2), None),
+            ((100, 101), 2, None),
         ] {
-            let lock = held(range, handle);
-            assert_eq!((writable_export(&lock), ignores_writer_lock(&lock)), (id, is_older));
+            assert_eq!(writable_export(&held(range, handle)), id);
         }
     }
 

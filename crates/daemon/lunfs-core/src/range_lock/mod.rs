@@ -38,7 +38,7 @@ use futures_util::future::{Either, select};
 use lunfs_format::{Holder, LockCall, LockOwner, RangeLock, RangeMode, RangeState, Request};
 use tokio::sync::oneshot;
 
-pub use self::image_rules::{ImagePart, ImageUse, ignores_writer_lock, writable_export};
+pub use self::image_rules::{ImagePart, ImageUse, writable_export};
 use self::owners::{LockOwners, LockWaiter};
 pub use self::table::ClosedOwner;
 use self::table::RangeLocks;

@@ -13,8 +13,8 @@
 use std::ops::Range;
 
 use futures_util::future::join_all;
+use lunfs_format::Inode;
 use lunfs_format::xattr::{ANCHOR_XATTR, RAW_XATTR, SHARED_XATTR, THICK_XATTR};
-use lunfs_format::{Feature, Inode};
 use lunfs_rules::disk_state::Operation;
 
 use super::Disks;
@@ -55,15 +55,6 @@ impl Disks {
         Box::pin(async move {
             self.options.ensure_writable()?;
             let _operation = self.lifecycle.operation()?;
-            let has_anchors = || self.members.upgrade_state().has(Feature::Anchors);
-            if !has_anchors() {
-                // Another host may just have upgraded the volume.
-                self.members.poll_upgrade().await?;
-            }
-            if !has_anchors() {
-                let why = "the volume lacks the feature anchors: run `lunfs upgrade` first";
-                return Err(Error::new(Kind::Unsupported, why));
-            }
             let attempt = async || self.files.patiently(async || self.try_anchor(disk).await).await;
             let Some(rest) = attempt().await? else { return Ok(()) };
             let attr = self.files.getattr(disk).await?;

@@ -67,12 +67,8 @@ pub(super) struct Census {
 
 impl Census {
     /// Asks about these disks and their snapshots.
-    pub fn new(
-        family: &Family,
-        disks: impl IntoIterator<Item = FileId>,
-        may_split: bool,
-    ) -> Census {
-        let mut needs = Needs::new(family, |_| true, may_split);
+    pub fn new(family: &Family, disks: impl IntoIterator<Item = FileId>) -> Census {
+        let mut needs = Needs::new(family, |_| true);
         let position: BTreeMap<FileId, usize> = needs.layers.iter().copied().zip(0..).collect();
         let mut ask = |layers: &[FileId]| {
             let unnamed = layers.iter().filter_map(|id| position.get(id).copied()).collect();

@@ -177,8 +177,7 @@ impl Disks {
         disk: FileId,
         figures: Figures,
     ) -> Result<Rc<Account>> {
-        let may_split = self.members.may_write_subextents();
-        let mut census = Census::new(family, [disk], may_split);
+        let mut census = Census::new(family, [disk]);
         let reduced = &census.disks[&disk].deletion.reduced;
         if let [top] = census.needs.layers[..] {
             let (referenced, freeing) = (Some(family.layers[&top].blocks), Some(0));
@@ -198,7 +197,7 @@ impl Disks {
         if is_shared {
             let root = *census.needs.layers.last().expect("a disk has a top");
             self.add_readers(family, root).await?;
-            census = Census::new(family, family.disks.keys().copied(), may_split);
+            census = Census::new(family, family.disks.keys().copied());
         }
         let layers = census.needs.layers.clone();
         census.scan(MapScan::new(self, family, &layers, 0..u64::MAX, false)).await?;

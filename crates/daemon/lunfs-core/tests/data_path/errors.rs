@@ -156,7 +156,7 @@ fn undoing_an_allocation_keeps_the_size_holes_and_concurrent_writes() {
 fn with_double_free(scenario: impl AsyncFn(&Env, &Volume, FileId)) {
     for first in [Fsync, Snapshot] {
         on_image(Image::used(64 * MIB), async |env, lun| {
-            mkfs_as(env, false).await;
+            mkfs(env).await;
             let (a, b) = (mount(env, "a").await, mount(env, "b").await);
             served(&[&a, &b], async {
                 let id = create(env, &a, &[first, Write(0, B), Write(E, E + 2 * B)]).await;

@@ -3,9 +3,7 @@
 use std::rc::Rc;
 
 use futures_util::future::join;
-use lunfs_core::read_superblock;
-use lunfs_format::{ClaimFailure, Heartbeat, SUPERBLOCK_COPIES, Timing, Upgrade};
-use lunfs_rules::rejoin;
+use lunfs_format::{ClaimFailure, Timing};
 
 use lunfs_core::export::Refusal;
 
@@ -292,38 +290,15 @@ fn a_host_that_is_fenced_by_order_is_recovered_after_its_lease() {
     });
 }
 
-/// Up to version 0.5.0, `lunfs fence` stores no order. A paused machine, whose clock had stood
-/// still, took every claim for such an order, and stayed out.
+/// A paused machine, whose clock had stood still, took every claim for an order, and stayed out.
 #[test]
-fn only_an_early_claim_of_a_host_that_may_store_no_order_forbids_a_rejoin() {
-    const NEWER: u8 = 2;
-    for (upgrade, claimer, silence_ms, is_ordered) in [
-        (Upgrade::Subextents, Some(OLDER), 0, true),
-        (Upgrade::Subextents, Some(OLDER), 12_000, false),
-        (Upgrade::Subextents, None, 0, true),
-        (Upgrade::Subextents, Some(NEWER), 0, false),
-        (Upgrade::Complete, None, 0, false),
-    ] {
-        with_san(async move |san| {
-            let superblock = read_superblock(&san.env).await.expect("superblock");
-            for at in SUPERBLOCK_COPIES {
-                san.lun.put(at.offset(), &superblock.with_upgrade(upgrade).encode(at)[..]);
-            }
-            let victim = san.host(1).await;
-            if let Some(machine) = claimer {
-                let claimer = san.host(machine).await;
-                san.sleep(5000).await;
-                claimer.is_paused.set(true);
-            }
-            victim.is_paused.set(true);
-            san.sleep(silence_ms).await;
-            san.edit(0, |slot| claim_by(slot, 1));
-            victim.is_paused.set(false);
-            victim.stops(0..3000, "claimed by").await;
-            let expected = is_ordered.then_some(rejoin::Refusal::Ordered);
-            assert_eq!(victim.rejoin_refusal(), expected, "{upgrade:?}, {claimer:?}");
-        });
-    }
+fn an_early_claim_forbids_no_rejoin() {
+    with_san(async move |san| {
+        let victim = san.host(1).await;
+        san.edit(0, |slot| claim_by(slot, 1));
+        victim.stops(0..3000, "claimed by").await;
+        assert_eq!(victim.rejoin_refusal(), None);
+    });
 }
 
 /// A host claimed a live one by order and died. The next claimer took the victim for dead and freed
@@ -448,12 +423,11 @@ fn deleting_a_file_reads_only_the_first_slots_and_waits_for_one_that_is_newly_da
 /// a restart was permitted under a shared disk, whose guest was then refused.
 #[test]
 fn without_a_user_a_guest_resumes_only_if_other_writers_would_show_or_are_expected() {
-    for case in 0..16 {
-        let [is_disk, is_shared, had_older, has_older] = [1, 2, 4, 8].map(|bit| case & bit != 0);
+    for (is_disk, is_shared) in [(false, false), (false, true), (true, false), (true, true)] {
         with_san(async move |san| {
             let (host, on) = (san.host(1).await, exports::machine(1));
-            let other = san.host(if had_older { super::fixture::OLDER } else { 2 }).await;
-            let is_safe = is_shared || !is_disk && !had_older;
+            let _other = san.host(2).await;
+            let is_safe = is_shared || !is_disk;
             let id =
                 if is_disk { disks::disk(&host, "d", 1 << 20).await } else { host.create().await };
             assert_eq!(host.disks.set_shared(id, true).await.is_ok(), is_disk);
@@ -461,42 +435,11 @@ fn without_a_user_a_guest_resumes_only_if_other_writers_would_show_or_are_expect
             assert!(export.admits(1).await);
             let foretold = export.file.refusal_after_restart().await;
             assert_eq!(foretold, Ok((!is_safe).then_some(Refusal::Unprotected)));
-            if !had_older && has_older {
-                san.host(super::fixture::OLDER).await;
-            } else if !has_older {
-                other.leave().await;
-            }
             host.leave().await;
             drop(export);
             let next = host.machine.mount().await.expect("mount");
             let export = Export::new(&next.volume, &on, id, is_shared).await;
-            assert_eq!(export.admits(1).await, is_shared || is_safe && !has_older, "{case}");
-        });
-    }
-}
-
-/// An offline command erases the `run` of the hosts that it marks dead, and their version with it.
-/// Until the takeover they passed for hosts before 0.5.0, and a plain file's guest was refused.
-#[test]
-fn a_guest_resumes_beside_the_slot_of_a_recent_host_that_was_marked_dead() {
-    for (progress, resumes) in [(Heartbeat::FIRST_PROGRESS, true), (0, true), (1, false)] {
-        with_san(async move |san| {
-            let (host, other) = (san.host(1).await, san.host(2).await);
-            let on = exports::machine(1);
-            let id = host.create().await;
-            let export = Export::new(&host.volume, &on, id, false).await;
-            assert!(export.admits(1).await);
-            host.leave().await;
-            drop(export);
-            other.kill();
-            san.edit(1, |dead| dead.progress = progress);
-            host.machine.tune(lunfs_core::Tuning::default(), false).await.expect("tune");
-            san.edit(1, |dead| claim_by(dead, 5));
-
-            let next = host.machine.mount().await.expect("mount");
-            let export = Export::new(&next.volume, &on, id, false).await;
-            assert_eq!(export.admits(1).await, resumes, "{progress}");
-            assert!(san.get(1).is_marked_dead(), "the takeover is unfinished");
+            assert_eq!(export.admits(1).await, is_safe);
         });
     }
 }

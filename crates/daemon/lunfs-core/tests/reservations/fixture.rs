@@ -59,9 +59,6 @@ pub enum Mishap {
 /// records: "record", "sector", or "slot".
 type Rule = Rc<dyn Fn(&str) -> Option<Mishap>>;
 
-/// The machine whose heartbeats are those of 0.4.0.
-pub const OLDER: u8 = 9;
-
 /// A volume for several machines, with the `quick` timing.
 pub struct San {
     rig: Rig,
@@ -315,7 +312,7 @@ impl Machine {
     pub fn identity(&self) -> Identity {
         let (boot, machine) = ([self.boot.get(); 16], [self.number; 16]);
         let run = [self.san.env.rng.next() as u8; 16];
-        let run = if self.number == OLDER { run } else { lunfs_format::Heartbeat::new_run(run) };
+        let run = lunfs_format::Heartbeat::new_run(run);
         Identity { run, boot, machine, ..Identity::default() }
     }
 

@@ -193,13 +193,13 @@ pub fn is_all_zero(bytes: &[u8]) -> bool {
 
 /// Formats with small groups, so that a test uses several.
 pub async fn mkfs(env: &Env) {
-    mkfs_as(env, true).await;
+    mkfs_as(env, Upgrade::Complete).await;
 }
 
-/// The same with or without the feature `subextents`.
-pub async fn mkfs_as(env: &Env, subextents: bool) {
+/// The same with these features.
+pub async fn mkfs_as(env: &Env, upgrade: Upgrade) {
     let sizes = Sizes { group_blocks: Some(1024), slot_count: Some(64), ..Sizes::default() };
-    format(env, sizes, if subextents { Upgrade::Complete } else { Upgrade::Original }).await;
+    format(env, sizes, upgrade).await;
 }
 
 pub async fn mkfs_with(env: &Env, sizes: Sizes) {

@@ -85,7 +85,7 @@ fn serve(stream: UnixStream, permit: OwnedSemaphorePermit, server: Rc<Server>) {
 
 /// A new socket buffers a short line without blocking. Otherwise the client just sees EOF.
 pub(super) fn reject(stream: &UnixStream, why: &str) {
-    let reply = Response::error(ErrorKind::Failed, why).encode(Dialect::default());
+    let reply = Response::error(ErrorKind::Failed, why).encode();
     // Not through tokio, which does not know yet that the socket is writable.
     if let Err(e) = rustix::io::write(stream, &reply) {
         tracing::debug!(event = "control", "cannot notify a rejected client: {e}");
@@ -103,7 +103,7 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
             match keepalive::during(&stream, dialect, || server.heartbeats(), work).await {
                 Ok(hold) => {
                     let (server, done) = (server.shared(), Response::ok::<request::Hold>(&Done));
-                    let sent = write_response(&mut stream, done, dialect).await;
+                    let sent = write_response(&mut stream, done).await;
                     // In a task, since it must not keep other callers out.
                     task::spawn_local(async move { server.serve_hold(stream, hold).await });
                     return sent;
@@ -123,7 +123,7 @@ async fn serve_connection(mut stream: UnixStream, server: &Server) -> io::Result
         }
         Err(invalid) => (Response::Error(invalid), None),
     };
-    write_response(&mut stream, response, dialect).await
+    write_response(&mut stream, response).await
 }
 
 /// The request or why it is invalid, and the form of response that the client understands.
@@ -136,11 +136,7 @@ pub(super) async fn read_request(
     Ok(Request::decode(&line))
 }
 
-pub(super) async fn write_response(
-    stream: &mut UnixStream,
-    response: Response,
-    dialect: Dialect,
-) -> io::Result<()> {
+pub(super) async fn write_response(stream: &mut UnixStream, response: Response) -> io::Result<()> {
     // A client that never reads must not hold the response forever.
-    tokio::time::timeout(IO_TIMEOUT, stream.write_all(&response.encode(dialect))).await?
+    tokio::time::timeout(IO_TIMEOUT, stream.write_all(&response.encode())).await?
 }

@@ -22,8 +22,8 @@ pub fn properties(source: String, superblock: &Superblock) -> Properties {
         claim_ms: superblock.timing.claim_ms,
         locking: Some(superblock.locking().name().into()),
         late_writes_ms: Some(superblock.late_writes().as_secs() * 1000),
-        features: Some(superblock.features().map(Into::into).collect()),
-        upgrade: Some(upgrade_state(superblock)),
+        features: superblock.features().map(Into::into).collect(),
+        upgrade: upgrade_state(superblock),
     }
 }
 
@@ -40,7 +40,6 @@ pub fn slot(slot: SlotNo, heartbeat: Option<&Heartbeat>) -> Host {
         has_parent: heartbeat.has_parent,
         claimer: heartbeat.claimer.map(|holder| holder.to_string()),
         claim_attempts: heartbeat.claim_attempts,
-        manages_sockets: Some(heartbeat.manages_sockets()),
     });
     Host { slot: slot.0, state, heartbeat, ..Host::default() }
 }

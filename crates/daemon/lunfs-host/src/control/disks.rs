@@ -353,7 +353,6 @@ impl Server {
             _ => "a special file",
         };
         let shown = self.display_path(path);
-        // Released clients look for "not a disk" in this text.
         let why = format!(
             "{shown} is {what}, not a disk; nothing was done. Disks are made by `lunfs disk \
              create` and `lunfs clone`; `lunfs disk convert` makes one of a plain file"

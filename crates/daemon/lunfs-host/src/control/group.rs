@@ -146,7 +146,7 @@ async fn serve(mut stream: UnixStream, server: &Server, limits: &Limits) -> io::
     };
     let superblock = server.volume.superblock();
     let secrets = [superblock.volume, superblock.identity].map(|id| id.to_string());
-    write_response(&mut stream, without_secrets(response, &secrets), dialect).await
+    write_response(&mut stream, without_secrets(response, &secrets)).await
 }
 
 /// Works on any response, so that a new key or error message cannot reveal a secret either.

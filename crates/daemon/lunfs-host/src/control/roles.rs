@@ -65,7 +65,7 @@ impl Server {
     }
 
     pub(super) fn guest_load(&self) -> Load {
-        let all = self.exports.list().into_iter().flat_map(|export| export.io.unwrap_or_default());
+        let all = self.exports.list().into_iter().flat_map(|export| export.io);
         all.filter(|io| matches!(&*io.op, "read" | "write")).fold(Load::default(), |sum, io| Load {
             requests: sum.requests + io.requests,
             time_us: sum.time_us + io.time_us,

@@ -41,10 +41,10 @@ impl Server {
             pid: std::process::id(),
             daemon_version: Some(config.build.0.into()),
             daemon_commit: Some(config.build.1.into()),
-            program_replaced: Some(is_program_replaced()),
+            program_replaced: is_program_replaced(),
             read_only: self.is_read_only(),
             key: volume.key().map(|key| key.to_string()),
-            io: Some(config.engine.name().into()),
+            io: config.engine.name().into(),
             stopped,
             lease_expired: volume.is_lease_expired(),
             blocks_total: space.map(|space| space.total),
@@ -58,7 +58,6 @@ impl Server {
                 .then(|| volume.inodes.flush_log_blocks_in_use()),
             unmap_unit: volume.store.unmap_unit().ok(),
             unmap_refusal: volume.store.unmap_unit().err(),
-            offload: Some(volume.data.has_offload_option.get()),
         };
         let properties = describe::properties(config.source.clone(), &volume.current_superblock());
         let fence = config.fence.into();

@@ -97,7 +97,14 @@ pub async fn serve_in_succession(
     let mut serving = start_serving(&volume);
     let array = config.array.clone();
     let resumes = succession.resumes;
-    match start(&volume, fuse, config, succession) {
+    let started = match volume.migrate().await {
+        Ok(()) => start(&volume, fuse, config, succession),
+        Err(why) => Err(HostError::new(format!(
+            "cannot give the volume the features of this version, which only a read-only mount \
+             does without: {why}"
+        ))),
+    };
+    match started {
         Ok((mut session, waiting)) => {
             session.exports.hold_for(waiting).await;
             session.take_over_exports().await;

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lunfs_core::export::list_older_log;
 use lunfs_core::export::redo_log::WaitingVm;
 use lunfs_core::range_lock::{ImagePart, ImageUse, is_of_daemon};
 use lunfs_core::{FileId, Volume};
@@ -17,7 +16,6 @@ use tokio::sync::oneshot;
 use tokio::task;
 
 use super::locks::{holders, image_use};
-use super::log_paths::LogPaths;
 
 /// How often to check whether a VM has reconnected or exited.
 const POLL: Duration = Duration::from_millis(200);
@@ -43,12 +41,7 @@ impl HeldFiles {
 
     /// Locks the files of these VMs, before the mount serves requests. `number` allocates export
     /// numbers.
-    pub async fn lock_all(
-        self: &Rc<Self>,
-        waiting: Vec<WaitingVm>,
-        names: &LogPaths,
-        number: impl Fn() -> u64,
-    ) {
+    pub async fn lock_all(self: &Rc<Self>, waiting: Vec<WaitingVm>, number: impl Fn() -> u64) {
         // In tasks, which outlast the timeout. A check may drive the takeover of the dead daemon,
         // and a host that gives that up halfway fences itself.
         let check = |vm: WaitingVm| {
@@ -59,11 +52,6 @@ impl HeldFiles {
         let locking = async {
             for check in checks {
                 if let Some(vm) = check.await.expect("the check is not aborted") {
-                    let (volume, file, log) =
-                        (Rc::clone(&self.volume), vm.file, names.location(vm.file));
-                    // In a task, since it must not be cancelled. The admission repeats a failure.
-                    let listing = async move { list_older_log(&volume, file, &log).await };
-                    drop(task::spawn_local(listing).await);
                     self.lock(Rc::new(vm), number()).await;
                 }
             }

@@ -13,8 +13,8 @@
 //! All mounts of one LUN find the same logs, and mounts of a copy find none of them. Logs of
 //! another boot are invalid.
 //!
-//! A dead daemon's log may have an outdated name while its clients still wait. Version
-//! 0.1.0 uses `IDENTITY-ADDRESS-BIRTH`, and a reattached LUN may have a new device number.
+//! A dead daemon's log may have an outdated name while its clients still wait, since a reattached
+//! LUN may have a new device number.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -86,9 +86,7 @@ impl LogPaths {
     fn rename_outdated(&self, is_ours: impl Fn(Option<Holder>) -> bool) -> Result<()> {
         for (name, old) in self.entries()? {
             let Some((file, storage)) = self.of_volume(&name).and_then(parts) else { continue };
-            if storage
-                .is_some_and(|storage| storage == self.storage || self.may_be_attached(storage))
-            {
+            if storage == self.storage || self.may_be_attached(storage) {
                 continue;
             }
             let opened = self.machine.open_log(&old.path, Open::Locked);
@@ -149,12 +147,10 @@ impl LogPaths {
     }
 }
 
-/// Splits a name into the file ID and, if present, the device and inode.
-fn parts(text: &str) -> Option<(FileId, Option<&str>)> {
-    match text.match_indices('-').nth(1) {
-        Some((at, _)) => Some((file_id(&text[..at])?, Some(&text[at + 1..]))),
-        None => Some((file_id(text)?, None)),
-    }
+/// Splits a name into the file ID, and the device and inode.
+fn parts(text: &str) -> Option<(FileId, &str)> {
+    let (at, _) = text.match_indices('-').nth(1)?;
+    Some((file_id(&text[..at])?, &text[at + 1..]))
 }
 
 fn parse_hex(text: &str) -> Option<u64> {
@@ -190,18 +186,10 @@ mod tests {
         let [one, copy] = [&one, &copy].map(names);
         assert_ne!(one.path(FILE), copy.path(FILE));
         File::create_new(one.path(FILE)).unwrap();
-        let released = directory.join(format!("{}-1f05-b", VolumeId([7; 16])));
-        File::create_new(&released).unwrap();
         let all = |names: &LogPaths| {
             Vec::from_iter(names.all().unwrap().into_iter().map(|(file, _)| file))
         };
         assert_eq!((all(&one), all(&copy)), (vec![FILE], Vec::new()));
-
-        copy.rename_outdated(|_| false).unwrap();
-        assert!(released.exists(), "no daemon served the copy");
-        one.rename_outdated(|_| true).unwrap();
-        assert!(!released.exists());
-        assert_eq!(all(&one).len(), 2);
 
         // The LUN was reattached under another device number. Its clients were refused, and their
         // acknowledged writes were lost.
@@ -209,9 +197,11 @@ mod tests {
         let [away, there] = ["fffff00-0", copy.storage()].map(before);
         File::create_new(&away).unwrap();
         File::create_new(&there).unwrap();
+        copy.rename_outdated(|_| false).unwrap();
+        assert!(away.exists(), "no daemon served the copy");
         one.rename_outdated(|_| true).unwrap();
         assert!(!away.exists() && there.exists());
-        assert_eq!(all(&one).len(), 3);
+        assert_eq!(all(&one).len(), 2);
         fs::remove_dir_all(&directory).unwrap();
     }
 

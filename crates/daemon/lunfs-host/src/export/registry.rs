@@ -241,7 +241,7 @@ impl Exports {
 
     /// Locks the files of those VMs. Runs before the mount serves requests.
     pub async fn hold_for(&self, waiting: Vec<WaitingVm>) {
-        self.held.lock_all(waiting, &self.log_paths, next_number).await;
+        self.held.lock_all(waiting, next_number).await;
     }
 
     /// Precedes a clean unmount without clients. A slow LUN does not delay it for long.
@@ -282,15 +282,15 @@ impl Exports {
             socket: encode(export.socket_name().path()),
             read_only: export.file.upgrade().is_none_or(|file| file.refuses_writes()),
             shared: export.shared,
-            anchored: Some(export.file.upgrade().is_some_and(|file| file.is_anchored())),
+            anchored: export.file.upgrade().is_some_and(|file| file.is_anchored()),
             serial: export.serial.clone(),
             clients: export.clients.get() as u64,
             loop_device: export.loop_device().map(|device| encode(device.node())),
             moved: export.counts.direct.get(),
             copied: export.counts.copied.get(),
-            io: Some(export.counts.describe()),
-            waits_for_space: Some(export.counts.waits_for_space()),
-            needs_huge_pages: Some(export.needs_huge_pages()),
+            io: export.counts.describe(),
+            waits_for_space: export.counts.waits_for_space(),
+            needs_huge_pages: export.needs_huge_pages(),
             // These identify the exported file across mounts. A copy of a volume has the same
             // identity but another LUN.
             volume: Some(self.volume.superblock().identity.to_string()),

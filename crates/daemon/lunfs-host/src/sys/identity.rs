@@ -42,7 +42,6 @@ pub fn identity(has_parent: bool) -> Result<Identity> {
         run: lunfs_format::Heartbeat::new_run(random_bytes()),
         boot,
         machine: machine(&id, &hardware(), boot),
-        machine_id: machine_id(&id).unwrap_or(boot),
         pid,
         pid_start: start.ok_or_else(|| HostError::new(format!("{path} has no start time")))?,
         pid_namespace: pid_namespace()?,
@@ -128,7 +127,6 @@ fn machine(id: &str, hardware: &str, boot: [u8; 16]) -> [u8; 16] {
     }
 }
 
-/// Hosts of version 0.1.0 use the boot id if there is no machine id.
 fn machine_id(text: &str) -> Option<[u8; 16]> {
     hex16(text).filter(|id| *id != [0; 16])
 }

@@ -69,7 +69,7 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
         outln!("{:14}{state}: {meaning}", "state");
         outln!("{:14}{}", "source", or_dash(reply.source.as_ref()));
     }
-    if reply.thick == Some(true) {
+    if reply.thick {
         outln!("{:14}{}", "thick", thickness(true, reply.size, reply.allocated));
     }
     for (name, bytes) in [
@@ -78,7 +78,7 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
         ("allocated", Some(reply.allocated)),
         ("for snapshots", reply.kept),
         ("shared", reply.shared_max),
-        ("flush log", reply.flush_log.filter(|bytes| *bytes > 0)),
+        ("flush log", (reply.flush_log > 0).then_some(reply.flush_log)),
         ("freeing", reply.freeing.filter(|bytes| *bytes > 0)),
     ] {
         if let Some(bytes) = bytes {
@@ -88,8 +88,8 @@ pub(super) fn describe(Describe { disk, json }: &Describe) -> Result<ExitCode> {
     if !reply.serial.is_empty() {
         outln!("{:14}{}", "serial", reply.serial);
     }
-    outln!("{:14}{}", "writer", writer(reply.writer.flatten().as_ref(), reply.multi_writer));
-    if reply.anchored == Some(true) {
+    outln!("{:14}{}", "writer", writer(reply.writer.as_ref(), reply.multi_writer));
+    if reply.anchored {
         outln!("{:14}its guests write without locks, until `lunfs disk share --undo`", "anchored");
     }
     if let Some(copy) = &reply.needed_by {
@@ -151,14 +151,14 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
         return;
     };
     let DiskUsage { size, allocated, kept, shared_max, snapshots, multi_writer, .. } = *usage;
-    let by = writer(usage.writer.as_ref().and_then(Option::as_ref), multi_writer);
+    let by = writer(usage.writer.as_ref(), multi_writer);
     let [size, allocated, kept, shared] =
         [Some(size), Some(allocated), kept, shared_max].map(|bytes| or_dash(bytes.map(Size)));
     let by = usage.role.as_ref().map_or(by, |role| format!("({role})"));
     let by = match &usage.source_state {
         Some(SourceState::MountedReadOnly) => "(mounted)".into(),
         Some(state) if by == "-" => format!("({state})"),
-        _ if usage.anchored == Some(true) => "(anchored)".into(),
+        _ if usage.anchored => "(anchored)".into(),
         _ if usage.needed_by.is_some() => "(source)".into(),
         _ => by,
     };
@@ -167,9 +167,9 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
     );
 }
 
-fn writer(writer: Option<&String>, is_shared: Option<bool>) -> String {
+fn writer(writer: Option<&String>, is_shared: bool) -> String {
     match writer {
-        None if is_shared == Some(true) => "(any)".into(),
+        None if is_shared => "(any)".into(),
         _ => or_dash(writer.map(encode)),
     }
 }
@@ -203,8 +203,8 @@ fn print_space(disks: &[ListedDisk]) {
         };
         let figures =
             [Some(size), referenced, used(allocated, kept), Some(allocated), kept, freeing];
-        let thick = or_dash(thick.map(|is_thick| thickness(is_thick, size, allocated)));
-        row(figures.map(|bytes| or_dash(bytes.map(Size))), &thick, path);
+        let thick = thickness(thick, size, allocated);
+        row(figures.map(|bytes| or_dash(bytes.map(Size))), thick, path);
         provisioned = provisioned.saturating_add(size);
     }
     outln!("{:>10}  provisioned", Size(provisioned).to_string());

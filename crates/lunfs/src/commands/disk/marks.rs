@@ -80,7 +80,7 @@ pub fn share(Share { disk, anchor, undo, no_wait, json }: &Share) -> Result<Exit
         location::call(&mount, request::ShareDisk { path: path.clone(), shared: !undo })?;
     }
     let anchored = location::call(&mount, request::Disk { path, space: false })?.anchored;
-    let (anchored, path) = (anchored == Some(true), location::absolute(disk));
+    let path = location::absolute(disk);
     match (json, undo) {
         (true, _) => out::json(Shared { path, multi_writer: !undo, anchored }),
         (false, true) => outln!("one host at a time may write {}", shown(disk)),

@@ -50,17 +50,13 @@ pub const DEFINITIONS: &[Definition] = &[
         let Some(assumed) = &status.assumptions else { return Vec::new() };
         vec![Sample::of(1).with("abort", &assumed.abort).with("write_cache", &assumed.write_cache)]
     }),
-    ("lunfs_growth_bytes", Gauge, "What `lunfs grow` would add.", |status| {
-        status.room.iter().map(|room| Sample::of(*room as f64)).collect()
-    }),
+    ("lunfs_growth_bytes", Gauge, "What `lunfs grow` would add.", |status| one(status.room)),
     ("lunfs_unmap_enabled", Gauge, "1 if freed space goes back to the storage.", |status| {
-        status.unmaps.iter().map(|unmaps| Sample::of(*unmaps)).collect()
+        vec![Sample::of(status.unmaps)]
     }),
-    ("lunfs_offload_enabled", Gauge, "1 if it was mounted with the option offload.", |status| {
-        status.offloads.iter().map(|offloads| Sample::of(*offloads)).collect()
-    }),
+    ("lunfs_offload_enabled", Gauge, "Always 0: that mount option has no effect.", |_| one(0)),
     ("lunfs_upgrade_available", Gauge, "1 until `lunfs upgrade` has completed.", |status| {
-        status.upgrade.iter().map(|state| Sample::of(*state != UpgradeState::Complete)).collect()
+        vec![Sample::of(status.upgrade != UpgradeState::Complete)]
     }),
     (
         "lunfs_late_writes_seconds",
@@ -78,11 +74,10 @@ pub const DEFINITIONS: &[Definition] = &[
         one(status.counters.intent_writes_in_doubt.unwrap_or(0))
     }),
     ("lunfs_wait_longest_seconds", Gauge, "The age of the oldest wait of 5 s or more.", |status| {
-        let longest = status.waits.first().map_or(0, |wait| wait.seconds);
-        status.started_ms.map(|_| Sample::count(longest)).into_iter().collect()
+        one(status.waits.first().map_or(0, |wait| wait.seconds))
     }),
     ("lunfs_mount_start_time_seconds", Gauge, "When the mount began.", |status| {
-        status.started_ms.map(|ms| Sample::count(ms / 1000)).into_iter().collect()
+        one(status.started_ms / 1000)
     }),
     ("lunfs_size_bytes", Gauge, "The allocatable space of the volume.", |status| {
         status.space.iter().map(|space| Sample::count(space.total)).collect()
@@ -97,10 +92,10 @@ pub const DEFINITIONS: &[Definition] = &[
         status.space.iter().filter_map(|space| space.freeing).map(Sample::count).collect()
     }),
     ("lunfs_flush_log_bytes", Gauge, "Space of the flush logs of this host.", |status| {
-        status.space.iter().filter_map(|space| space.flush_logs).map(Sample::count).collect()
+        status.space.iter().map(|space| Sample::count(space.flush_logs)).collect()
     }),
     ("lunfs_flushes_by_record", Counter, "Flushes that needed no commit.", |status| {
-        one(status.counters.flushes_by_record.unwrap_or(0))
+        one(status.counters.flushes_by_record)
     }),
     (
         "lunfs_space_lagging",
@@ -217,8 +212,7 @@ pub const DEFINITIONS: &[Definition] = &[
     ("lunfs_paths", Gauge, "Paths of this machine to the LUN, by state.", |status| {
         let count = |is_up| status.paths.iter().filter(|path| path.is_up == is_up).count() as u64;
         let of = |(state, is_up)| Sample::count(count(is_up)).with("state", state);
-        let is_known = status.started_ms.is_some();
-        [("up", true), ("down", false)].into_iter().filter(|_| is_known).map(of).collect()
+        [("up", true), ("down", false)].map(of).into()
     }),
     ("lunfs_path_up", Gauge, "1 if the path can carry I/O.", |status| {
         status

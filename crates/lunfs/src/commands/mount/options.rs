@@ -85,8 +85,6 @@ pub struct MountOptions {
     pub allow_unsafe_locking: bool,
     /// Freed space goes back to the storage without `lunfs trim`.
     pub discards: bool,
-    /// The storage may be asked to zero ahead of guests.
-    pub offload: bool,
     /// Disks that flush often get a flush log.
     pub flush_logs: bool,
     /// Bytes for cached maps.
@@ -111,7 +109,6 @@ impl MountOptions {
             copy: false,
             allow_unsafe_locking: false,
             discards: true,
-            offload: false,
             flush_logs: true,
             map_cache: None,
             rejoin: ATTEMPTS_DEFAULT,
@@ -141,7 +138,7 @@ impl MountOptions {
         } else if matches!(option, "flush-logs" | "no-flush-logs") {
             self.flush_logs = option == "flush-logs";
         } else if option == "offload" {
-            self.offload = true;
+            // It has no effect, but a line of fstab may have it.
         } else if let Some(size) = value("map-cache=") {
             let size = size.parse().ok().map(|Size(bytes)| bytes).filter(|bytes| *bytes >= 1 << 20);
             self.map_cache =
@@ -171,7 +168,7 @@ impl MountOptions {
                 Invalid,
                 "the mount option {option:?} is not known; nothing was done. Known options: \
                  host=, log=, gone=, nonempty, copy, allow-unsafe-locking, nodiscard, \
-                 no-flush-logs, offload, map-cache=, rejoin=, remount, {}",
+                 no-flush-logs, map-cache=, rejoin=, remount, {}",
                 known.join(", ")
             );
         }
@@ -199,9 +196,6 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
     }
     if !options.flush_logs && info()?.mount.blocks_in_flush_logs.is_some() {
         refuse!(Unsupported, "no-flush-logs cannot be set while it is mounted; nothing was done");
-    }
-    if options.offload && info()?.mount.offload != Some(true) {
-        refuse!(Unsupported, "offload cannot be set while it is mounted; nothing was done");
     }
     if let Some(wanted) = options.map_cache
         && location::call(mount, request::Watch { since: None })?

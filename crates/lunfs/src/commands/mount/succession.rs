@@ -116,7 +116,7 @@ pub fn execute_again(program: &Path, options: &Options) -> ExitCode {
 /// Replaces this process by the program that it has replaced. Returns only after a failure.
 pub fn go_back(old: &File, options: &Options) {
     tracing::error!(event = "restart", "the new program cannot mount: the old one takes over");
-    // Version 0.6.0 would not keep it current, and the daemon before has left cleanly.
+    // It is that of the failed daemon, and the one before has left cleanly.
     if let Err(error) = History::remove(options.dir()) {
         tracing::warn!(event = "restart", "{}", error.full_message());
     }

@@ -128,11 +128,6 @@ fn info(pointer: &str, value: impl Into<Value>) -> Observation {
     changed(|facts| *facts.info.pointer_mut(pointer).unwrap() = value.into())
 }
 
-/// A healthy mount whose daemon is too old to send this key.
-fn without(key: &str) -> Observation {
-    changed(|facts| drop(facts.info.as_object_mut().unwrap().remove(key)))
-}
-
 fn other_host(state: &str, silence_ms: u64, failure: &str) -> Observation {
     changed(|facts| {
         let host = &mut facts.hosts[1];
@@ -263,7 +258,6 @@ fn faults_of_storage_and_hosts() -> Vec<Fault<Observation>> {
             "unmount /m",
         ),
         (info("/program_replaced", true), Warning, "daemon_outdated", "older"),
-        (without("program_replaced"), Warning, "daemon_outdated", "older"),
     ]
 }
 
@@ -275,7 +269,7 @@ fn faults_of_exports() -> Vec<Fault<Observation>> {
     };
     let lacks_huge_pages = |facts: &mut Facts| {
         facts.lacks_shared_huge_pages = true;
-        facts.exports[0].needs_huge_pages = Some(true);
+        facts.exports[0].needs_huge_pages = true;
     };
     vec![
         (export("moved"), Warning, "export_moved", "rename it back"),

@@ -116,27 +116,21 @@ record! {
         /// Extents in which a merge copied blocks.
         #[unit(count)]
         pub merges_copied: u64,
-        /// Space that was given back to the array or the image's file system; absent with older
-        /// daemons.
-        #[key(optional)]
+        /// Space that was given back to the array or the image's file system.
         #[unit(blocks)]
-        pub blocks_unmapped: Option<u64>,
-        /// Group headers that were read to learn the free space. Absent for older daemons.
-        #[key(optional)]
+        pub blocks_unmapped: u64,
+        /// Group headers that were read to learn the free space.
         #[unit(count)]
-        pub groups_read: Option<u64>,
-        /// Flush logs that disks were given. Absent for older daemons.
-        #[key(optional)]
+        pub groups_read: u64,
+        /// Flush logs that disks were given.
         #[unit(count)]
-        pub flush_logs_opened: Option<u64>,
-        /// Flushes of guests that such a log has spared a commit. Absent for older daemons.
-        #[key(optional)]
+        pub flush_logs_opened: u64,
+        /// Flushes of guests that such a log has spared a commit.
         #[unit(count)]
-        pub flushes_by_record: Option<u64>,
-        /// Writes that were replayed from the flush logs of dead hosts. Absent for older daemons.
-        #[key(optional)]
+        pub flushes_by_record: u64,
+        /// Writes that were replayed from the flush logs of dead hosts.
         #[unit(count)]
-        pub flush_log_writes_replayed: Option<u64>,
+        pub flush_log_writes_replayed: u64,
         /// Keys of a later version.
         #[key(flatten)]
         pub unknown: Unknown,

@@ -28,15 +28,12 @@ record! {
         pub serial: String,
         /// The snapshots of the disk, by name.
         pub snapshots: Vec<ListedSnapshot>,
-        /// The name of the host that writes it; null if none does, absent with older daemons.
-        #[key(optional)]
-        pub writer: Option<Option<String>>,
-        /// Several hosts may write it (`disk share`); absent with older daemons.
-        #[key(optional)]
-        pub multi_writer: Option<bool>,
-        /// Its writers need no lock (`disk share --anchor`); absent with older daemons.
-        #[key(optional)]
-        pub anchored: Option<bool>,
+        /// The name of the host that writes it; null if none does.
+        pub writer: Option<String>,
+        /// Several hosts may write it (`disk share`).
+        pub multi_writer: bool,
+        /// Its writers need no lock (`disk share --anchor`).
+        pub anchored: bool,
         /// Space of all that it reads, whichever snapshot or disk has written it; absent unless
         /// its maps were scanned.
         #[key(optional)]
@@ -46,13 +43,11 @@ record! {
         #[key(optional)]
         #[unit(bytes)]
         pub freeing: Option<u64>,
-        /// The space of its flush log, which no other figure counts; absent with older daemons.
-        #[key(optional)]
+        /// The space of its flush log, which no other figure counts.
         #[unit(bytes)]
-        pub flush_log: Option<u64>,
-        /// Its space stays allocated (`disk provision`); absent with older daemons.
-        #[key(optional)]
-        pub thick: Option<bool>,
+        pub flush_log: u64,
+        /// Its space stays allocated (`disk provision`).
+        pub thick: bool,
         /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
         #[key(optional)]
         pub role: Option<RoleKind>,
@@ -191,15 +186,12 @@ record! {
         /// Its snapshots.
         #[unit(count)]
         pub snapshots: usize,
-        /// The name of the host that writes it; null if none does, absent with older daemons.
-        #[key(optional)]
-        pub writer: Option<Option<String>>,
-        /// Several hosts may write it (`disk share`); absent with older daemons.
-        #[key(optional)]
-        pub multi_writer: Option<bool>,
-        /// Its writers need no lock (`disk share --anchor`); absent with older daemons.
-        #[key(optional)]
-        pub anchored: Option<bool>,
+        /// The name of the host that writes it; null if none does.
+        pub writer: Option<String>,
+        /// Several hosts may write it (`disk share`).
+        pub multi_writer: bool,
+        /// Its writers need no lock (`disk share --anchor`).
+        pub anchored: bool,
         /// Space of all that it reads, whichever snapshot or disk has written it; absent unless
         /// its maps were scanned.
         #[key(optional)]
@@ -209,13 +201,11 @@ record! {
         #[key(optional)]
         #[unit(bytes)]
         pub freeing: Option<u64>,
-        /// The space of its flush log, which no other figure counts; absent with older daemons.
-        #[key(optional)]
+        /// The space of its flush log, which no other figure counts.
         #[unit(bytes)]
-        pub flush_log: Option<u64>,
-        /// Its space stays allocated (`disk provision`); absent with older daemons.
-        #[key(optional)]
-        pub thick: Option<bool>,
+        pub flush_log: u64,
+        /// Its space stays allocated (`disk provision`).
+        pub thick: bool,
         /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.
         #[key(optional)]
         pub role: Option<RoleKind>,

@@ -50,9 +50,8 @@ record! {
         pub read_only: bool,
         /// Exported with --shared.
         pub shared: bool,
-        /// Its disk is anchored, so its requests need no lock; absent with older daemons.
-        #[key(optional)]
-        pub anchored: Option<bool>,
+        /// Its disk is anchored, so its requests need no lock.
+        pub anchored: bool,
         /// Serial number that a guest sees.
         pub serial: String,
         /// Connected clients, or open handles.
@@ -67,19 +66,15 @@ record! {
         /// Reads and writes that were copied through the daemon.
         #[unit(count)]
         pub copied: u64,
-        /// The requests of its clients since the daemon started it; absent with older daemons.
-        #[key(optional)]
-        pub io: Option<Vec<ExportIo>>,
-        /// A guest's write found no space in the last 10 s; absent with older daemons.
-        #[key(optional)]
-        pub waits_for_space: Option<bool>,
-        /// A manager has started it for a guest that shares its memory, which is not on hugetlbfs;
-        /// absent with older daemons.
-        #[key(optional)]
-        pub needs_huge_pages: Option<bool>,
+        /// The requests of its clients since the daemon started it.
+        pub io: Vec<ExportIo>,
+        /// A guest's write found no space in the last 10 s.
+        pub waits_for_space: bool,
+        /// A manager has started it for a guest that shares its memory, which is not on hugetlbfs.
+        pub needs_huge_pages: bool,
         /// `ok`; the name leads nowhere or to another file: `moved`, `replaced`, `deleted`;
         /// `snapshot_deleted`, `awaits_reader`, `guest_waits`, `guest_refused`, `socket_lost`,
-        /// `write_protected`, `no_keeper`, `client_gone`, `unknown`; absent with older daemons.
+        /// `write_protected`, `no_keeper`, `client_gone`, `unknown`.
         #[key(optional)]
         pub state: Option<ExportState>,
         /// Identity of the volume; null for the group lunfs.
@@ -88,7 +83,7 @@ record! {
         pub storage: String,
         /// Identifies the file in the volume.
         pub file: String,
-        /// The rest of what it was started with; absent with older daemons, and if `path` is null.
+        /// The rest of what it was started with; absent if `path` is null.
         #[key(optional)]
         pub settings: Option<ExportSettings>,
         /// Keys of a later version.
@@ -143,9 +138,8 @@ record! {
         /// Why clients are refused for now: another host uses the disk.
         #[key(optional)]
         pub not_yet: Option<String>,
-        /// Another export can write the same file; absent with older daemons.
-        #[key(optional)]
-        pub warning: Option<Option<String>>,
+        /// Another export can write the same file.
+        pub warning: Option<String>,
         /// The export.
         #[key(flatten)]
         pub export: Export,

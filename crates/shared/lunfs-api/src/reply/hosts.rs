@@ -94,10 +94,6 @@ record! {
         /// Attempts to take it over.
         #[unit(count)]
         pub claim_attempts: u32,
-        /// Its version gives the domains of libvirt their vhost-user-blk exports; absent with
-        /// older daemons.
-        #[key(optional)]
-        pub manages_sockets: Option<bool>,
     }
 
     /// What a mounted host reports about a slot besides.

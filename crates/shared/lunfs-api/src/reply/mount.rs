@@ -79,13 +79,11 @@ record! {
         #[key(optional)]
         #[unit(ms)]
         pub late_writes_ms: Option<u64>,
-        /// What a version must support to mount the volume; absent with older daemons.
-        #[key(optional)]
-        #[each("`identity`, `reservation`, `intents`, `subextents` or `upgrading`")]
-        pub features: Option<Vec<String>>,
+        /// What a version must support to mount the volume.
+        #[each("`identity`, `reservation`, `intents`, `subextents`, `anchors`, `flush_logs` or `upgrading`")]
+        pub features: Vec<String>,
         /// The state of `lunfs upgrade`: `available`, `begun` or `complete`.
-        #[key(optional)]
-        pub upgrade: Option<UpgradeState>,
+        pub upgrade: UpgradeState,
     }
 
     /// A volume that has all features.
@@ -127,15 +125,13 @@ record! {
         #[key(optional)]
         pub daemon_commit: Option<String>,
         /// The daemon's program file was replaced or removed since it started.
-        #[key(optional)]
-        pub program_replaced: Option<bool>,
+        pub program_replaced: bool,
         /// The mount is read-only.
         pub read_only: bool,
         /// Reservation key of this host, in hexadecimal.
         pub key: Option<String>,
         /// `io_uring`, or the slower `threads`.
-        #[key(optional)]
-        pub io: Option<String>,
+        pub io: String,
         /// The least that goes back to the array or the image's file system when space is freed.
         #[key(optional)]
         #[unit(bytes)]
@@ -143,9 +139,6 @@ record! {
         /// Instead: why freed space does not go back.
         #[key(optional)]
         pub unmap_refusal: Option<String>,
-        /// Whether it was mounted with the option `offload`.
-        #[key(optional)]
-        pub offload: Option<bool>,
         /// Why this host has stopped writing.
         pub stopped: Option<String>,
         /// This host cannot write its heartbeat, so its I/O waits.
@@ -192,7 +185,7 @@ record! {
         pub locking: String,
         /// What speaks for or against the array's COMPARE AND WRITE.
         pub why_locking: String,
-        /// Why no write of a fenced machine lands after its takeover; absent with older daemons.
+        /// Why no write of a fenced machine lands after its takeover.
         #[key(optional)]
         pub rests_on: Option<String>,
         /// The registered keys.

@@ -45,7 +45,7 @@ impl Condition {
     }
 }
 
-// Released Proxmox VE plugins repeat a deletion after "is in use", "is locked" and "uses the disk".
+// The plugin for Proxmox VE repeats a deletion after "is in use", "is locked" and "uses the disk".
 conditions! {
     Deleted = "deleted", NotFound,
         "the disk was deleted",
@@ -133,9 +133,6 @@ conditions! {
     SharedElsewhere = "shared_elsewhere", Busy,
         "the shared disk is in use on HOST",
         "Close it there first";
-    OlderVm = "older_vm", Busy,
-        "the disk is in use on HOST, whose version cannot hand it over",
-        "Stop its VM there, or upgrade that host";
     OpenElsewhere = "open_elsewhere", Busy,
         "a process on HOST uses the disk",
         "Stop its VM, or close it there";

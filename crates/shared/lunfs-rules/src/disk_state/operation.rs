@@ -46,7 +46,7 @@ operations! {
     /// Open its current state for reading.
     Read = "read": [ROLES, &[Anchored]];
     /// Open it for writing.
-    Write = "write": [ROLES, FIXED, &[Anchored, OlderVm]];
+    Write = "write": [ROLES, FIXED, &[Anchored]];
     /// Open it for writing, in a process that is no announced VM.
     Join = "join": [&[VmOpen]];
     /// Announce a VM that is no migration.

@@ -4,10 +4,9 @@
 
 use super::cause::{Cause, Kind};
 use super::placement::{self, Placement};
-use super::records::{KNOWS_ANY_NAME, KNOWS_CATALOG, Wanted, Workload};
+use super::records::{AGENT_VERSION, Wanted, Workload};
 use super::view::{Availability, Member, View};
 use crate::advice;
-use crate::is_plain_name;
 
 /// The state of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,14 +251,9 @@ fn of_member(view: &View, member: &Member<'_>) -> Vec<Problem> {
         );
         all.push(warning("ha_rejected", what, advice));
     }
-    if report.version < KNOWS_CATALOG && !view.catalog.rules.is_empty() {
-        let what = format!("the HA agent of host {host} is too old to obey rules");
-        all.push(warning("ha_old_agent", what, "upgrade lunfs there"));
-    }
-    let unknown = view.table.workloads.keys().find(|name| !is_plain_name(name));
-    if let Some(name) = unknown.filter(|_| report.version < KNOWS_ANY_NAME) {
-        let what = format!("lunfs on host {host} is too old to guard {name} in a start by hand");
-        all.push(warning("ha_old_agent", what, "upgrade lunfs there"));
+    if report.version < AGENT_VERSION {
+        let what = format!("the HA agent of host {host} is older than 0.7.0, and ignores settings");
+        all.push(warning("ha_old_agent", what, "run `systemctl restart lunfs-ha` there"));
     }
     if report.has_namesake {
         let what = format!("host {host} has the name of another machine");

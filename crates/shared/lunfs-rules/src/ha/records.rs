@@ -13,12 +13,8 @@ use super::cause::Cause;
 use super::rehoming::NewHome;
 use super::rules::Rules;
 
-/// The first version of agents that know the catalog.
-pub const KNOWS_CATALOG: u32 = 1;
-/// The first version of agents whose hook guards a domain of any name.
-pub const KNOWS_ANY_NAME: u32 = 2;
-/// The version of today's agents.
-pub const AGENT_VERSION: u32 = KNOWS_ANY_NAME;
+/// The version of the agents from 0.7.0 on.
+pub const AGENT_VERSION: u32 = 2;
 
 /// All workloads of a volume. It changes only on commands, failures and moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -90,13 +90,9 @@ pub struct Departure {
 impl View {
     /// Whether the workloads belong to the volume of which this one is a copy.
     pub fn is_copy(&self) -> bool {
-        // No mount outlives a change of identity, so a live one shows that 0.4.0 runs them here.
-        let agents =
-            self.reports.iter().filter(|report| report.version == 0).map(|report| report.mount);
-        let holders = self.locks.values().flat_map(|lock| &lock.holders).map(|(mount, _)| *mount);
         match self.catalog.volume.as_str() {
             _ if self.table.workloads.is_empty() => false,
-            "" => self.is_resignatured && !agents.chain(holders).any(|mount| self.is_alive(mount)),
+            "" => self.is_resignatured,
             owner => owner != self.volume,
         }
     }

@@ -52,7 +52,7 @@ impl RedoLog {
         state.uninformed.retain(|(client, _)| location.machine.is_alive(client));
         state.header.has_lost_writes = !state.uninformed.is_empty();
         state.report_again(client);
-        (state.is_listed, state.header.has_listing) = (false, true);
+        state.is_listed = false;
         if let Some(dead) = &dead {
             assert!(state.file.is_none(), "R25: no write takes a log over during its replay");
             // The dead daemon's other clients may reconnect too.

@@ -1,41 +1,64 @@
 //! The header of a redo log: its clients, and the incarnations that served them.
 //!
-//! ```text
-//!  magic, durable sequence number, flush failure, mtime after a partial replay
-//!  incarnations: slot, number       those that attempted a replay, then the disk's user
-//!  1 + hidden clients, 0            only if the entries are in segments
-//!  1, 0                             0, 0 from daemons before 0.5.0
-//!  change time of the file at the last flush, 0
-//!  counts, clients, refused         each a PID, a start time and a socket
-//! ```
+//! Daemons of all versions share the directory of the logs, so [`RawHeader`] keeps its layout.
 //!
-//! Daemons before 0.6.0 cannot read segments. While a log may have entries, its clients are
-//! therefore *hidden*: they lead the refused ones. An older daemon then refuses them (R47), and
-//! keeps the log until another client connects. It would delete a log with another magic.
+//! Invariants (R47):
+//! - While a log may have entries, its clients are *hidden*: they count among the refused ones. A
+//!   daemon that cannot read segments then refuses them, and keeps the log.
+//! - This daemon refuses the clients of a log that it cannot replay.
 
 use lunfs_format::{Holder, Incarnation, SlotNo};
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, FromZeros as _, Immutable, IntoBytes};
 
 use crate::export::machine::Client;
 use crate::log_buffer::layout::HEADER_LEN;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"lunfsun3");
-/// Three further pairs hold other fields. Older versions share the directory, and ignore those
-/// pairs because their incarnation is 0.
 const INCARNATIONS_MAX: usize = 61;
-/// Fields before the clients.
-const FIXED_FIELDS: usize = 4 + 2 * (INCARNATIONS_MAX + 3) + 2;
 /// Capacity for served and refused clients together.
-const ALL_MAX: usize = (HEADER_LEN as usize / 8 - FIXED_FIELDS) / 3;
+const CLIENTS_MAX: usize = 126;
+/// In `first_entry`: the log has no entries.
+const NO_ENTRIES: u64 = u64::MAX;
 
-/// Which entries follow a header, each with the sequence number of the first that is replayed.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct RawHeader {
+    /// [`MAGIC`], sealed with the boot.
+    magic: U64,
+    /// The sequence number of the first entry that is replayed.
+    first_entry: U64,
+    has_lost_writes: U64,
+    _unused: U64,
+    /// Slot and number. Unused ones have the number 0.
+    incarnations: [[U64; 2]; INCARNATIONS_MAX],
+    /// One more than the hidden clients if the entries are in segments; otherwise 0.
+    segments: Padded,
+    /// 1 if its daemon keeps a listing in the file.
+    has_listing: Padded,
+    durable_ctime: Padded,
+    served_count: U64,
+    refused_count: U64,
+    /// PID, start time and socket: the served ones, the hidden ones, then the refused ones.
+    clients: [[U64; 3]; CLIENTS_MAX],
+}
+
+const _: () = assert!(size_of::<RawHeader>() as u64 == HEADER_LEN);
+
+/// A field that 0.7.0 takes for an unused incarnation while it looks for those.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct Padded {
+    value: U64,
+    _zero: U64,
+}
+
+/// Which entries follow a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entries {
     None,
     InSegments {
-        from: u64,
-    },
-    /// From a daemon before 0.6.0.
-    InHalves {
+        /// The sequence number of the first that is replayed.
         from: u64,
     },
 }
@@ -49,15 +72,10 @@ pub struct Header {
     pub refused: Vec<Client>,
     /// The incarnations of this host that the disk may name as its user.
     pub incarnations: Vec<Holder>,
-    /// Its daemon kept a listing in the file, as those before 0.5.0 did not.
-    pub has_listing: bool,
     /// A flush failed, and no client is known to have received the error.
     pub has_lost_writes: bool,
-    /// From daemons before 0.5.0: the file's mtime after a failed replay, in nanoseconds since the
-    /// epoch; otherwise 0. Any other mtime reveals another writer.
-    pub partial_replay_mtime: u64,
-    /// Change time of the file that the last flush made durable, in the same unit; 0: unknown. A
-    /// file with an older one was restored, or is a copy.
+    /// Change time of the file that the last flush made durable, in nanoseconds since the epoch; 0:
+    /// unknown. A file with an older one was restored, or is a copy.
     pub durable_ctime: u64,
 }
 
@@ -73,81 +91,78 @@ impl Header {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.clients.len() + self.refused.len() < ALL_MAX
+        self.clients.len() + self.refused.len() < CLIENTS_MAX
     }
 
     pub(super) fn encode(&self, seal: u64, entries: Entries) -> Vec<u8> {
-        let (served, refused) = (self.clients.len() as u64, self.refused.len() as u64);
-        let (durable, hidden, counts) = match entries {
-            // Also where a daemon of any version would take a guest's data for an entry.
-            Entries::None => (u64::MAX, 0, [served, refused]),
-            Entries::InHalves { from } => (from, 0, [served, refused]),
-            Entries::InSegments { from } => (from, 1 + served, [0, served + refused]),
-        };
-        let incarnations =
-            self.incarnations.iter().map(|it| [u64::from(it.slot.0), it.incarnation.0]);
-        let mut fields: Vec<u64> =
-            [MAGIC ^ seal, durable, self.has_lost_writes.into(), self.partial_replay_mtime].into();
-        fields.extend(incarnations.take(INCARNATIONS_MAX).flatten());
-        fields.resize(FIXED_FIELDS - 8, 0);
-        fields.extend([hidden, 0, self.has_listing.into(), 0, self.durable_ctime, 0]);
-        fields.extend(counts);
-        fields.extend(self.all().take(ALL_MAX).flat_map(|it| [it.pid, it.start, it.socket]));
-        fields.resize(HEADER_LEN as usize / 8, 0);
-        fields.into_iter().flat_map(u64::to_le_bytes).collect()
+        let served = self.clients.len() as u64;
+        let refused = self.refused.len() as u64;
+        let mut raw = RawHeader::new_zeroed();
+        raw.magic.set(MAGIC ^ seal);
+        raw.has_lost_writes.set(self.has_lost_writes.into());
+        raw.has_listing.value.set(1);
+        raw.durable_ctime.value.set(self.durable_ctime);
+        match entries {
+            Entries::None => {
+                raw.first_entry.set(NO_ENTRIES);
+                raw.served_count.set(served);
+                raw.refused_count.set(refused);
+            }
+            Entries::InSegments { from } => {
+                raw.first_entry.set(from);
+                raw.segments.value.set(1 + served);
+                raw.refused_count.set(served + refused);
+            }
+        }
+        for (field, host) in raw.incarnations.iter_mut().zip(&self.incarnations) {
+            *field = [host.slot.0.into(), host.incarnation.0].map(U64::new);
+        }
+        for (field, client) in raw.clients.iter_mut().zip(self.all()) {
+            *field = [client.pid, client.start, client.socket].map(U64::new);
+        }
+        raw.as_bytes().to_vec()
     }
 
     /// `None` if incomplete or from another boot.
     pub(super) fn decode(bytes: &[u8], seal: u64) -> Option<(Header, Entries)> {
-        let (fields, _) = bytes.get(..HEADER_LEN as usize)?.as_chunks();
-        let fields: Vec<u64> = fields.iter().copied().map(u64::from_le_bytes).collect();
-        let [
-            magic,
-            durable,
-            lost,
-            partial_replay_mtime,
-            incarnations @ ..,
-            change,
-            none,
-            clients,
-            refused,
-        ] = &fields[..FIXED_FIELDS]
-        else {
+        let (raw, _) = RawHeader::read_from_prefix(bytes).ok()?;
+        if raw.magic != MAGIC ^ seal {
             return None;
+        }
+        let (served, entries) = raw.replayable();
+        let count = raw.served_count.get().saturating_add(raw.refused_count.get());
+        let mut header = Header {
+            has_lost_writes: raw.has_lost_writes != 0,
+            durable_ctime: raw.durable_ctime.value.get(),
+            ..Header::default()
         };
-        let holder = |of: &[u64]| {
-            let slot = SlotNo(of[0].try_into().unwrap_or(0));
-            Holder { slot, incarnation: Incarnation(of[1]) }
-        };
-        let has_listing = incarnations.ends_with(&[1, 0]);
-        let (entries, hidden) = match (*durable, &incarnations[2 * INCARNATIONS_MAX..]) {
-            (from, [marker @ (1..), 0, ..]) => (Entries::InSegments { from }, marker - 1),
-            (u64::MAX, _) => (Entries::None, 0),
-            (from, _) => (Entries::InHalves { from }, 0),
-        };
-        let incarnations =
-            incarnations.chunks(2).map(holder).filter(|it| it.incarnation.0 > 0).collect();
-        let (all, _) = fields[FIXED_FIELDS..].as_chunks();
-        let mut all = all.iter().map(|[pid, start, socket]| Client {
-            pid: *pid,
-            start: *start,
-            socket: *socket,
-        });
-        let mut take = |count: u64| all.by_ref().take(count.try_into().unwrap_or(0)).collect();
-        let (clients, refused) =
-            (take(clients.saturating_add(hidden)), take(refused.saturating_sub(hidden)));
-        let (has_lost_writes, partial_replay_mtime) = (*lost > 0, *partial_replay_mtime);
-        let durable_ctime = if *none == 0 { *change } else { 0 };
-        let header = Header {
-            clients,
-            refused,
-            incarnations,
-            has_listing,
-            has_lost_writes,
-            partial_replay_mtime,
-            durable_ctime,
-        };
-        (*magic == MAGIC ^ seal).then_some((header, entries))
+        for (index, fields) in (0..count).zip(raw.clients) {
+            let [pid, start, socket] = fields.map(U64::get);
+            let list = if index < served { &mut header.clients } else { &mut header.refused };
+            list.push(Client { pid, start, socket });
+        }
+        for [slot, number] in raw.incarnations.map(|fields| fields.map(U64::get)) {
+            if number > 0 {
+                let slot = SlotNo(slot.try_into().unwrap_or(0));
+                header.incarnations.push(Holder { slot, incarnation: Incarnation(number) });
+            }
+        }
+        Some((header, entries))
+    }
+}
+
+impl RawHeader {
+    /// How many of the clients may resume, and after which entries.
+    fn replayable(&self) -> (u64, Entries) {
+        let served = self.served_count.get();
+        let from = self.first_entry.get();
+        match self.segments.value.get() {
+            _ if self.has_listing.value == 0 => (0, Entries::None),
+            0 if from == NO_ENTRIES => (served, Entries::None),
+            // They are in the layout of a daemon before 0.6.0.
+            0 => (0, Entries::None),
+            marker => (served.saturating_add(marker - 1), Entries::InSegments { from }),
+        }
     }
 }
 
@@ -155,37 +170,42 @@ impl Header {
 mod tests {
     use super::*;
 
-    /// Version 0.1.0 reads and writes logs in the same directory.
-    #[test]
-    fn older_versions_ignore_the_change_time() {
-        let incarnations = vec![Holder { slot: SlotNo(3), incarnation: Incarnation(5) }];
-        let header = Header {
-            incarnations,
-            has_listing: true,
-            durable_ctime: u64::MAX,
-            ..Header::default()
-        };
-        let bytes = header.encode(1, Entries::InHalves { from: 2 });
-        assert_eq!(Header::decode(&bytes, 1), Some((header, Entries::InHalves { from: 2 })));
-        let at = 8 * (4 + 2 * 63);
-        assert_eq!(bytes[at..at + 16], [[0xff; 8], [0; 8]].concat(), "it is of incarnation 0");
+    const SERVED: Client = Client { pid: 7, start: 1, socket: 2 };
+    const REFUSED: Client = Client { pid: 8, ..SERVED };
+
+    fn header() -> Header {
+        Header {
+            clients: vec![SERVED],
+            refused: vec![REFUSED],
+            incarnations: vec![Holder { slot: SlotNo(3), incarnation: Incarnation(5) }],
+            has_lost_writes: true,
+            durable_ctime: 99,
+        }
     }
 
     #[test]
-    fn older_versions_refuse_the_clients_of_a_log_that_may_have_segments() {
-        let [served, refused] = [7, 8].map(|pid| Client { pid, start: 1, socket: 2 });
-        let header = Header { clients: vec![served], refused: vec![refused], ..Header::default() };
-        // Clients, refused ones and the durable sequence number, as those versions read them.
-        let as_older = |bytes: &[u8]| {
-            let field = |n: usize| u64::from_le_bytes(bytes.as_chunks().0[n]);
-            [field(132), field(133), field(1)]
-        };
-        for (entries, seen) in
-            [(Entries::InSegments { from: 5 }, [0, 2, 5]), (Entries::None, [1, 1, u64::MAX])]
+    fn the_fields_are_where_the_last_release_has_them() {
+        for (entries, first, marker, counts) in
+            [(Entries::InSegments { from: 5 }, 5, 2, [0, 2]), (Entries::None, u64::MAX, 0, [1, 1])]
         {
-            let bytes = header.encode(1, entries);
-            assert_eq!(as_older(&bytes), seen);
-            assert_eq!(Header::decode(&bytes, 1), Some((header.clone(), entries)));
+            let bytes = header().encode(1, entries);
+            let fields = Vec::from_iter(bytes.as_chunks().0.iter().map(|n| u64::from_le_bytes(*n)));
+            assert_eq!(fields[..7], [MAGIC ^ 1, first, 1, 0, 3, 5, 0]);
+            assert_eq!(fields[126..132], [marker, 0, 1, 0, 99, 0]);
+            assert_eq!(fields[132..134], counts);
+            assert_eq!(fields[134..141], [7, 1, 2, 8, 1, 2, 0]);
+            assert_eq!(Header::decode(&bytes, 1), Some((header(), entries)));
+            assert_eq!(Header::decode(&bytes, 2), None);
+        }
+    }
+
+    #[test]
+    fn the_clients_of_a_log_without_a_listing_or_with_unknown_entries_are_refused() {
+        for (field, value) in [(128, 0), (1, 2_u64)] {
+            let mut bytes = header().encode(1, Entries::None);
+            bytes[8 * field..][..8].copy_from_slice(&value.to_le_bytes());
+            let refused = Header { clients: vec![], refused: vec![SERVED, REFUSED], ..header() };
+            assert_eq!(Header::decode(&bytes, 1), Some((refused, Entries::None)));
         }
     }
 }

@@ -15,7 +15,7 @@
 //!   logged ranges, where a replay would overwrite them.
 //!
 //! This file has the state and the flush; `clients` owns the file and its `header`, `arming` says
-//! when there may be entries, `lost_writes` reports a failed flush, and `recovery`, `halves`,
+//! when there may be entries, `lost_writes` reports a failed flush, and `recovery`,
 //! `replay` and `waiting` read the logs of dead daemons.
 
 use std::cell::RefCell;
@@ -32,7 +32,6 @@ use crate::log_buffer::{Entry, Flush, LogBuffer};
 
 mod arming;
 mod clients;
-mod halves;
 mod header;
 mod lost_writes;
 mod recovery;

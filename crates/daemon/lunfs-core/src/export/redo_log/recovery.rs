@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use super::Change;
 use super::header::{Entries, Header};
-use super::{Change, halves};
 use crate::env::Bytes;
 use crate::error::{Error, Kind, Result};
 use crate::export::machine::{Client, LogFile, LogLayout, Machine, Open};
@@ -126,12 +126,11 @@ impl LogLocation {
             return Ok(None);
         }
         let (layout, seal) = (self.machine.log_layout(), self.seal()?);
-        let bytes = Bytes::from(file.read(layout.file_len().max(halves::FILE_LEN))?);
+        let bytes = Bytes::from(file.read(layout.file_len())?);
         let Some((header, entries)) = Header::decode(&bytes, seal) else { return Ok(None) };
         let mut numbered = match entries {
             Entries::None => Vec::new(),
             Entries::InSegments { from } => published_changes(&bytes, layout, seal, from)?,
-            Entries::InHalves { from } => halves::changes(&bytes, seal, from),
         };
         numbered.sort_by_key(|(sequence, _)| *sequence);
         let changes = numbered.into_iter().map(|(_, change)| change).collect();

@@ -30,14 +30,10 @@ impl Masks {
         Masks { allocated: entry.allocated(), valid: entry.mask, zeroes: entry.zeroes }
     }
 
-    /// The allocated blocks that a fork gives up if only `needed` can be read. Without
-    /// `may_split`, that is all or none of them.
-    pub fn hidden(&self, needed: u64, may_split: bool) -> u64 {
-        match needed & if self.valid == 0 { self.allocated } else { self.valid } {
-            0 => self.allocated,
-            _ if may_split => self.allocated & !needed,
-            _ => 0,
-        }
+    /// The allocated blocks that a fork gives up if only `needed` can be read.
+    pub fn hidden(&self, needed: u64) -> u64 {
+        let used = if self.valid == 0 { self.allocated } else { self.valid };
+        if needed & used == 0 { self.allocated } else { self.allocated & !needed }
     }
 }
 
@@ -83,7 +79,6 @@ pub(in crate::vdisk) struct Needs {
     /// Each after its children.
     pub layers: Vec<FileId>,
     shapes: Vec<Shape>,
-    may_split: bool,
     extent: u64,
     masks: Vec<Masks>,
     states: Vec<State>,
@@ -91,7 +86,7 @@ pub(in crate::vdisk) struct Needs {
 
 impl Needs {
     /// Covers the layers of a family that `is_wanted` selects.
-    pub fn new(family: &Family, is_wanted: impl Fn(&FileId) -> bool, may_split: bool) -> Needs {
+    pub fn new(family: &Family, is_wanted: impl Fn(&FileId) -> bool) -> Needs {
         let layers: Vec<FileId> = family.top_down().into_iter().filter(is_wanted).collect();
         let position: BTreeMap<FileId, usize> = layers.iter().copied().zip(0..).collect();
         let shape = |id: &FileId| {
@@ -110,7 +105,7 @@ impl Needs {
         };
         let (shapes, count) = (layers.iter().map(shape).collect(), layers.len());
         let (masks, states) = (vec![Masks::default(); count], vec![State::default(); count]);
-        let mut needs = Needs { layers, shapes, may_split, extent: 0, masks, states };
+        let mut needs = Needs { layers, shapes, extent: 0, masks, states };
         needs.load(0, &[]);
         needs
     }
@@ -176,7 +171,7 @@ impl Needs {
     /// The number of blocks that it keeps once all merging is done.
     pub fn kept(&self, at: usize) -> u64 {
         let (masks, state) = (self.masks[at], self.states[at]);
-        let hidden = if state.is_in_fork { masks.hidden(state.needed, self.may_split) } else { 0 };
+        let hidden = if state.is_in_fork { masks.hidden(state.needed) } else { 0 };
         (masks.allocated & state.unmerged & !hidden).count_ones().into()
     }
 
@@ -241,16 +236,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fork_gives_up_single_blocks_only_with_subextents() {
-        for (valid, needed, split, whole) in [
-            (0b0011, 0b1111, 0b0000, 0b0000),
-            (0b0011, 0b0101, 0b1010, 0b0000),
-            (0b0011, 0b1100, 0b1111, 0b1111),
-            (0b0000, 0b1100, 0b0011, 0b0000),
-            (0b0000, 0b0000, 0b1111, 0b1111),
+    fn a_fork_gives_up_the_blocks_that_nothing_reads() {
+        for (valid, needed, hidden) in [
+            (0b0011, 0b1111, 0b0000),
+            (0b0011, 0b0101, 0b1010),
+            (0b0011, 0b1100, 0b1111),
+            (0b0000, 0b1100, 0b0011),
+            (0b0000, 0b0000, 0b1111),
         ] {
-            let masks = Masks { allocated: 0b1111, valid, zeroes: 0 };
-            assert_eq!([true, false].map(|may| masks.hidden(needed, may)), [split, whole]);
+            assert_eq!(Masks { allocated: 0b1111, valid, zeroes: 0 }.hidden(needed), hidden);
         }
     }
 }

@@ -70,7 +70,6 @@ impl Disks {
         if inode.nlink == 0 {
             return Err(Error::new(Kind::Stale, "the disk was deleted"));
         }
-        // Commands of released versions match the words "not a disk".
         let plain = || Error::new(Kind::Invalid, "it is a plain file, not a disk");
         let top = inode.top.ok_or_else(plain)?.into();
         let nodes = PeekedTree::new(self, disk);

@@ -60,8 +60,9 @@ impl Hidden {
 }
 
 /// What is left of an entry of which only the blocks `needed` can be read.
-fn reduced(masks: Masks, needed: u64, may_split: bool) -> Masks {
-    let (hidden, zeroes) = (masks.hidden(needed, may_split), masks.zeroes & needed & !masks.valid);
+fn reduced(masks: Masks, needed: u64) -> Masks {
+    let hidden = masks.hidden(needed);
+    let zeroes = masks.zeroes & needed & !masks.valid;
     assert_eq!(hidden & needed & masks.valid, 0, "a block that a branch reads is not freed");
     let allocated = masks.allocated & !hidden;
     let zeroes = if allocated == 0 && zeroes == 0 { 0 } else { masks.zeroes };
@@ -95,16 +96,15 @@ impl Disks {
         is_locked: bool,
         mut visit: impl FnMut(u64, Masks, Masks),
     ) -> Result<()> {
-        let (above, may_split) =
-            (family.above(fork, Member::is_unnamed), self.members.may_write_subextents());
-        let mut needs = Needs::new(family, |id| above.contains(id), may_split);
+        let above = family.above(fork, Member::is_unnamed);
+        let mut needs = Needs::new(family, |id| above.contains(id));
         let Some(own) = needs.layers.iter().position(|id| *id == fork) else { return Ok(()) };
         let mut maps = MapScan::new(self, family, &needs.layers, extents, is_locked);
         while let Some(extents) = Some(maps.next().await?).filter(|it| !it.is_empty()) {
             for (index, entries) in extents {
                 if let Some((_, old)) = entries.iter().find(|(at, _)| *at == own) {
                     needs.load(index, &entries);
-                    visit(index, *old, reduced(*old, needs.needed(own), may_split));
+                    visit(index, *old, reduced(*old, needs.needed(own)));
                 }
             }
         }

@@ -79,6 +79,7 @@ impl Disks {
         cause: Cause,
         report: Report,
     ) -> Result<Outcome> {
+        assert!(self.members.is_migrated(), "older hosts could not read the result (R27)");
         let merged = self.scan_and_merge(disk, cause, &report).await;
         if merged.as_ref().is_err_and(|e| e.kind == Kind::Interrupted) {
             self.postpone_merge(disk);

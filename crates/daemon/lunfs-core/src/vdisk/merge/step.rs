@@ -110,17 +110,7 @@ impl Disks {
         if is_top(upper) {
             return Ok(true);
         }
-        let guards = match self.members.may_write_subextents() {
-            true => self.lock_layers(&[upper, lower]).await?,
-            // A host of 0.3.0 trusts its own copies into these layers while it keeps the disk's
-            // lock, so that lock is taken from it first.
-            false if merge.work.borrows => return Ok(true),
-            false => self.exclude(merge.work.readers, lower, &[upper]).await?.map(|mut it| {
-                it.guards.retain(|guard| [upper.addr, lower.addr].contains(&guard.entry.addr));
-                it.guards
-            }),
-        };
-        let Some(_guards) = guards else { return Ok(false) };
+        let Some(_guards) = self.lock_layers(&[upper, lower]).await? else { return Ok(false) };
         if !self.is_pair(upper, lower) {
             return Ok(false);
         }

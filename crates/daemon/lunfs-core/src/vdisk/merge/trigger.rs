@@ -71,8 +71,11 @@ impl Disks {
     }
 
     /// Starts the merges and replays that are due, unless one is running. A read-only mount only
-    /// replays.
+    /// replays. Before its migration a volume has no flush logs, and takes no subextents.
     pub(crate) fn merge_if_due(&self) {
+        if !self.members.is_migrated() {
+            return;
+        }
         let is_due = self.store.may_have_orphans()
             || !self.chains.merge_schedule.borrow().disks_due(self.device.now()).is_empty();
         if is_due && self.merging.try_lock().is_ok() {

@@ -119,7 +119,7 @@ impl Disks {
         sources: &'a dyn Sources,
     ) -> Boxed<'a, Result<Attr>> {
         Box::pin(async move {
-            self.ensure_sources_allowed()?;
+            self.options.ensure_writable()?;
             if new.attributes.iter().map(|(_, value)| value.len()).sum::<usize>() > ATTRIBUTES_MAX {
                 return Err(Error::new(Kind::TooLong, "its attributes are too long"));
             }
@@ -143,17 +143,6 @@ impl Disks {
             self.chains.absences.demand(made.id, Demand::Listed);
             Ok(made)
         })
-    }
-
-    /// Older hosts know no incomplete layers, and none is left on a volume with subextents (R27).
-    fn ensure_sources_allowed(&self) -> Result<()> {
-        self.options.ensure_writable()?;
-        if self.members.may_write_subextents() {
-            return Ok(());
-        }
-        let why = "older versions may mount this volume, and could not read such a disk: run \
-                   `lunfs upgrade` first";
-        Err(Error::new(Kind::Unsupported, why))
     }
 
     /// Adds an empty, incomplete layer below a new top. Returns it, and the inode for that top.
@@ -188,7 +177,7 @@ impl Disks {
         sources: &'a dyn Sources,
     ) -> Boxed<'a, Result<()>> {
         Box::pin(async move {
-            self.ensure_sources_allowed()?;
+            self.options.ensure_writable()?;
             let probed = Probed::of(self, sources, description, SourceMode::Archived).await?;
             let ends = probed.ends().await?;
             for (piece, bytes) in &ends {

@@ -146,10 +146,6 @@ impl Server {
         if let Some(import) = import {
             self.import(disk, import, progress).await?;
         }
-        // Hosts of older versions do not know the marker.
-        if self.volume.files.getattr(disk).await?.size != order.size {
-            return Err(Error::new(Kind::Invalid, "another process has resized the partial copy"));
-        }
         self.sync_disk(disk).await
     }
 
@@ -256,7 +252,6 @@ impl Server {
         End::Failed(Error::new(why.kind, format!("cannot create {shown}: {why}; {left}")).into())
     }
 
-    /// Spares a disk that an older host has snapshotted.
     async fn delete_partial(&self, partial: &Partial) -> Result<()> {
         self.ensure_in_place(partial).await?;
         self.volume.dirs.delete_partial_disk(partial.dir, &partial.name).await?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lunfs_api::ErrorKind;
 use lunfs_api::reply::{Disk, Done, Job, JobKind, JobState};
-use lunfs_api::source::{Description, InUse, Needed, Origin, Properties, SourceState};
+use lunfs_api::source::{Description, InUse, Needed, Properties, SourceState};
 use lunfs_core::{
     DiskSource, FileId, NewFile, NewSource, RunningFill, Source, SourceMode, SourceStatus, Sources,
 };
@@ -115,7 +115,6 @@ impl Server {
         Properties { state, access, serial, is_raw, boot_trace, attributes: more }: Properties,
         owner: Owner,
     ) -> Outcome<Disk> {
-        self.ensure_known_to_all(source).await?;
         let (dir, name) = self.new_name(path).await?;
         let own = Self::new_disk(&dir, owner);
         let (uid, gid, mode) = access.unwrap_or((own.uid, own.gid, own.mode));
@@ -137,20 +136,6 @@ impl Server {
         };
         let made = self.volume.disks.create_from_source(dir.id, &name, new, &*self.fills).await;
         self.sync_and_describe(path, made.map_err(|e| self.with_context(path, e))?).await
-    }
-
-    /// A guest would wait for ever on a host that cannot read the source of its disk.
-    async fn ensure_known_to_all(&self, source: &Description) -> Outcome<()> {
-        if !matches!(source.origin, Origin::Vmware(_)) {
-            return Ok(());
-        }
-        let mut hosts = self.volume.hosts().await?.into_iter().filter_map(|it| it.heartbeat);
-        if !hosts.any(|it| it.may_precede_notes()) {
-            return Ok(());
-        }
-        let why = "a host of this volume runs 0.4.0, which cannot read this source: upgrade it, \
-                   or omit --instant";
-        Err(RequestError::new(ErrorKind::Unsupported, why.into()))
     }
 
     pub(in crate::control) async fn archive_disk(

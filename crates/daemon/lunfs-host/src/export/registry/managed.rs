@@ -91,7 +91,7 @@ impl Exports {
         }
         let entry = reply::Export { state: Some(ExportState::Ok), ..self.describe(&export) };
         let is_usable = !export.has_lost_socket().await;
-        is_usable.then_some(NewExport { not_yet: None, warning: Some(warning), export: entry })
+        is_usable.then_some(NewExport { not_yet: None, warning, export: entry })
     }
 
     /// Saves the process that has connected to a managed socket. The admission reports a failure.

@@ -126,7 +126,7 @@ impl Exports {
         if let Some(state) = state {
             // Image locks exclude other writers, and this may be the destination of a migration.
             self.serve_file(export, file, state);
-            return Ok(NewExport { not_yet: None, warning: Some(None), export: entry });
+            return Ok(NewExport { not_yet: None, warning: None, export: entry });
         }
         if export.saved.is_managed_socket() {
             self.spawn_expiry(&export);
@@ -135,10 +135,10 @@ impl Exports {
             true => None,
             false => self.volume.disks.check(id, Operation::Use).await.err().map(|e| e.what),
         };
-        let warning = Some(match options.incoming {
+        let warning = match options.incoming {
             true => None,
             false => self.warn_of_other_writers(&export, &file).await,
-        });
+        };
         task::spawn_local(accept(self.weak.clone(), export, file));
         Ok(NewExport { not_yet, warning, export: entry })
     }
@@ -300,7 +300,7 @@ impl Exports {
             lun.register_arena().await;
         }
         if !file.is_read_only() {
-            // Another mount, of an older version, may have served the file and died since.
+            // Another mount, on another device of the LUN, may have served the file and died since.
             self.log_paths
                 .rename_served_by(|incarnation| self.volume.has_had_incarnation(incarnation))?;
         }

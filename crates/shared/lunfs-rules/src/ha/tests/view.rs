@@ -10,9 +10,6 @@ fn a_volume_is_a_copy_if_its_workloads_belong_to_another_identity() {
         (|view| view.table.workloads.clear(), "false"),
         (|view| view.catalog.volume = "volume".into(), "false"),
         (|view| view.copy().is_resignatured = false, "true"),
-        (|view| view.report("a").version = 0, "false"),
-        (|view| view.silence("a").report("a").version = 0, "true"),
-        (|view| _ = view.lock("x", Some("a")), "false"),
     ];
     check(&resignatured, |view| view.is_copy().to_string(), rows);
 }
