@@ -1,27 +1,37 @@
 //! The HTTP server of `lunfs metrics` and `lunfs ui`: one GET request for each connection.
 //!
-//! Invariant: connections, the size of a request, and the time for reading it and for writing its
-//! response are bounded. Bodies of requests are never read.
+//! Invariant: connections, their duration and the size of a request are bounded. Bodies of requests
+//! are never read.
 
-use std::borrow::Cow;
 use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rustix::net::sockopt::{Timeout, set_socket_timeout};
+pub use hyper::StatusCode;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, header};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use lunfs_client::runtime;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Semaphore;
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::{sleep, timeout};
 
 const CONNECTIONS_MAX: usize = 64;
 /// Browsers send the cookies of all services on the loopback address.
 const HEAD_MAX: usize = 32 << 10;
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a failed `accept`, and while all connections are in use.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// It includes the wait for daemons that hang.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a failed `accept`.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Only the page's own script runs, and it cannot turn text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -63,65 +73,39 @@ pub enum Listener {
 }
 
 /// The head of a GET request.
-pub struct Request<'a> {
-    /// The path, without the query.
-    pub path: &'a str,
-    query: &'a str,
-    headers: &'a str,
-}
+pub struct Request(hyper::http::request::Parts);
 
 /// A response.
-pub struct Response {
-    status: &'static str,
-    content_type: &'static str,
-    body: Cow<'static, str>,
+pub type Response = hyper::Response<String>;
+
+/// A success.
+pub fn ok(content_type: &str, body: impl Into<String>) -> Response {
+    let head = hyper::Response::builder()
+        .header(header::CONTENT_TYPE, content_type)
+        .header(header::ALLOW, "GET")
+        .header(header::CACHE_CONTROL, "no-store")
+        .header(header::CONTENT_SECURITY_POLICY, POLICY)
+        .header(header::REFERRER_POLICY, "no-referrer")
+        .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    head.body(body.into()).expect("the headers are constants")
 }
 
-impl Response {
-    /// A success.
-    pub fn ok(content_type: &'static str, body: impl Into<Cow<'static, str>>) -> Response {
-        Response { status: "200 OK", content_type, body: body.into() }
-    }
-
-    /// A failure with a status such as `404 Not Found`.
-    pub fn error(status: &'static str, why: impl std::fmt::Display) -> Response {
-        let body = format!("{why}\n").into();
-        Response { status, content_type: "text/plain; charset=utf-8", body }
-    }
-
-    fn encode(&self) -> String {
-        let Response { status, content_type, body } = self;
-        format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n\
-             Allow: GET\r\nCache-Control: no-store\r\nConnection: close\r\n\
-             Content-Security-Policy: {POLICY}\r\nReferrer-Policy: no-referrer\r\n\
-             X-Content-Type-Options: nosniff\r\n\r\n{body}",
-            body.len()
-        )
-    }
+/// A failure.
+pub fn error(status: StatusCode, why: impl std::fmt::Display) -> Response {
+    let mut response = ok("text/plain; charset=utf-8", format!("{why}\n"));
+    *response.status_mut() = status;
+    response
 }
 
-impl<'a> Request<'a> {
-    fn parse(head: &'a str) -> Result<Request<'a>, Response> {
-        let (line, headers) = head.split_once('\n').unwrap_or((head, ""));
-        match line.split_whitespace().collect::<Vec<_>>()[..] {
-            ["GET", target, version] if version.starts_with("HTTP/1.") => {
-                let (path, query) = target.split_once('?').unwrap_or((target, ""));
-                Ok(Request { path, query, headers })
-            }
-            [_, _, version] if version.starts_with("HTTP/1.") => {
-                Err(Response::error("405 Method Not Allowed", "this server only reads"))
-            }
-            _ => Err(Response::error("400 Bad Request", "this is not an HTTP/1 request")),
-        }
+impl Request {
+    /// The path, without the query.
+    pub fn path(&self) -> &str {
+        self.0.uri.path()
     }
 
     /// The value of a header; empty if it is missing.
-    pub fn header(&self, name: &str) -> &'a str {
-        let mut headers = self.headers.lines().filter_map(|line| line.split_once(':'));
-        headers
-            .find(|(key, _)| key.eq_ignore_ascii_case(name))
-            .map_or("", |(_, value)| value.trim())
+    pub fn header(&self, name: &str) -> &str {
+        self.0.headers.get(name).map_or("", |value| value.to_str().unwrap_or("(not ASCII)"))
     }
 
     /// Whether the client addressed this server by a name that a DNS server controls. A foreign web
@@ -134,8 +118,9 @@ impl<'a> Request<'a> {
     }
 
     /// The value of a parameter of the query, not decoded; empty if it is missing.
-    pub fn parameter(&self, name: &str) -> &'a str {
-        let mut parameters = self.query.split('&').filter_map(|pair| pair.split_once('='));
+    pub fn parameter(&self, name: &str) -> &str {
+        let query = self.0.uri.query().unwrap_or_default();
+        let mut parameters = query.split('&').filter_map(|pair| pair.split_once('='));
         parameters.find(|(key, _)| *key == name).map_or("", |(_, value)| value)
     }
 }
@@ -159,14 +144,25 @@ impl Listener {
         }
     }
 
-    /// Serves until the process ends.
-    pub fn serve(&self, respond: &(dyn Fn(&Request<'_>) -> Response + Sync)) -> ! {
-        match self {
-            Listener::Port(port) => serve_all(|| port.accept().map(|(stream, _)| stream), respond),
-            Listener::Socket(socket) => {
-                serve_all(|| socket.accept().map(|(stream, _)| stream), respond)
+    /// Serves until the process ends. `respond` may block.
+    pub fn serve<T>(
+        self,
+        respond: impl Fn(&Request) -> Response + Send + Sync + 'static,
+    ) -> Result<T> {
+        runtime::block_on(async {
+            match self {
+                Listener::Port(port) => {
+                    port.set_nonblocking(true)?;
+                    let port = tokio::net::TcpListener::from_std(port)?;
+                    serve_all(async || Ok(port.accept().await?.0), Arc::new(respond)).await
+                }
+                Listener::Socket(socket) => {
+                    socket.set_nonblocking(true)?;
+                    let socket = tokio::net::UnixListener::from_std(socket)?;
+                    serve_all(async || Ok(socket.accept().await?.0), Arc::new(respond)).await
+                }
             }
-        }
+        })
     }
 }
 
@@ -182,74 +178,39 @@ fn bind_socket(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-fn serve_all<S: Read + Write + AsFd + Send>(
-    accept: impl Fn() -> io::Result<S>,
-    respond: &(dyn Fn(&Request<'_>) -> Response + Sync),
-) -> ! {
-    let open = &AtomicUsize::new(0);
-    std::thread::scope(|scope| {
-        loop {
-            // Further clients wait in the listen backlog.
-            let has_room = open.load(Ordering::Relaxed) < CONNECTIONS_MAX;
-            let Some(Ok(stream)) = has_room.then(&accept) else {
-                std::thread::sleep(PAUSE);
-                continue;
-            };
-            open.fetch_add(1, Ordering::Relaxed);
-            let serve = move || {
-                // The client has gone or is too slow.
-                drop(serve_one(stream, respond));
-                open.fetch_sub(1, Ordering::Relaxed);
-            };
-            if std::thread::Builder::new().spawn_scoped(scope, serve).is_err() {
-                open.fetch_sub(1, Ordering::Relaxed);
-            }
-        }
-    })
-}
-
-fn serve_one(
-    mut stream: impl Read + Write + AsFd,
-    respond: &dyn Fn(&Request<'_>) -> Response,
-) -> io::Result<()> {
-    let response = match read_head(&mut stream)? {
-        Some(head) => {
-            Request::parse(&head).map_or_else(|refusal| refusal, |request| respond(&request))
-        }
-        None => Response::error("431 Request Header Fields Too Large", "the request is too long"),
-    };
-    let response = response.encode();
-    let end = Instant::now() + TIMEOUT;
-    let mut rest = response.as_bytes();
-    while !rest.is_empty() {
-        limit(&stream, Timeout::Send, end)?;
-        rest = &rest[stream.write(rest)?..];
+async fn serve_all<S: AsyncRead + AsyncWrite + Unpin + 'static, T>(
+    accept: impl AsyncFn() -> io::Result<S>,
+    respond: Arc<dyn Fn(&Request) -> Response + Send + Sync>,
+) -> Result<T> {
+    let mut server = http1::Builder::new();
+    server.keep_alive(false).half_close(true).title_case_headers(true).max_buf_size(HEAD_MAX);
+    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        // Further clients wait in the listen backlog.
+        let permit = Arc::new(Arc::clone(&permits).acquire_owned().await?);
+        let Ok(stream) = accept().await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        let respond = Arc::clone(&respond);
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
+            let request = Request(request.into_parts().0);
+            let respond = Arc::clone(&respond);
+            // The thread may outlast its connection.
+            let permit = Arc::clone(&permit);
+            spawn_blocking(move || {
+                let _permit = permit;
+                match request.0.method {
+                    Method::GET => respond(&request),
+                    _ => error(StatusCode::METHOD_NOT_ALLOWED, "this server only reads"),
+                }
+            })
+        });
+        let connection = server.serve_connection(TokioIo::new(stream), service);
+        // After an error, the client has gone or is too slow.
+        spawn_local(timeout(CONNECTION_TIMEOUT, connection));
     }
-    Ok(())
-}
-
-/// `None`: it is too long.
-fn read_head(stream: &mut (impl Read + AsFd)) -> io::Result<Option<String>> {
-    let mut head = String::new();
-    let end = Instant::now() + TIMEOUT;
-    while head.len() <= HEAD_MAX {
-        if let Some(len) = head.find("\n\r\n").or_else(|| head.find("\n\n")) {
-            head.truncate(len);
-            return Ok(Some(head));
-        }
-        limit(stream, Timeout::Recv, end)?;
-        let mut buffer = [0; 4096];
-        match stream.read(&mut buffer)? {
-            0 => return Err(ErrorKind::UnexpectedEof.into()),
-            len => head.push_str(&String::from_utf8_lossy(&buffer[..len])),
-        }
-    }
-    Ok(None)
-}
-
-fn limit(stream: &impl AsFd, direction: Timeout, end: Instant) -> io::Result<()> {
-    let left = end.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
-    Ok(set_socket_timeout(stream, direction, Some(left))?)
 }
 
 #[cfg(test)]
@@ -268,23 +229,26 @@ mod tests {
         );
     }
 
+    fn request(target: &str, host: &str) -> Request {
+        Request(hyper::Request::get(target).header("host", host).body(()).unwrap().into_parts().0)
+    }
+
     #[test]
     fn addresses_and_localhost_are_no_dns_names() {
-        let has_dns_name = |headers| Request { path: "/", query: "", headers }.has_dns_name();
-        for headers in ["", "Host: 127.0.0.1:80", "Host: [::1]", "Host: localhost:80"] {
-            assert!(!has_dns_name(headers), "{headers}");
+        for host in ["", "127.0.0.1:80", "[::1]", "localhost:80"] {
+            assert!(!request("/", host).has_dns_name(), "{host}");
         }
-        for headers in ["Host: a.example:80", "host: 127.0.0.1.example", "Host: localhost.a"] {
-            assert!(has_dns_name(headers), "{headers}");
+        for host in ["a.example:80", "127.0.0.1.example", "localhost.a", "caf\u{e9}.example"] {
+            assert!(request("/", host).has_dns_name(), "{host}");
         }
     }
 
     #[test]
-    fn a_request_is_a_get_with_a_query_and_headers() {
-        let request = Request::parse("GET /a?b=1&c=2 HTTP/1.1\r\nACCEPT:  x:y \r").ok().unwrap();
-        assert_eq!((request.path, request.parameter("c"), request.parameter("d")), ("/a", "2", ""));
-        assert_eq!((request.header("Accept"), request.header("Host")), ("x:y", ""));
-        let status = |head| &Request::parse(head).err().unwrap().status[..3];
-        assert_eq!(["POST / HTTP/1.1", "GET /", ""].map(status), ["405", "400", "400"]);
+    fn a_query_has_parameters() {
+        let request = request("/a?b=1&c=2", "");
+        assert_eq!(
+            [request.path(), request.parameter("c"), request.parameter("d")],
+            ["/a", "2", ""]
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lunfs_sys::text::from_wide_units;
+use lunfs_sys::text::{NotUtf8, utf8};
 
 /// The starts of the names that mean something to this program.
 const KNOWN: [&str; 5] = ["RESTIC_", "AWS_", "MINIO_", "SSL_CERT_FILE", "LUNFS_KEEP"];
@@ -21,12 +21,6 @@ pub struct Parsed {
 /// Whether a variable means something to this program.
 pub fn is_known(name: &str) -> bool {
     KNOWN.iter().any(|start| name.starts_with(start))
-}
-
-/// The text of a file as editors save it; `None` if it is none.
-pub fn text(bytes: &[u8]) -> Option<String> {
-    let text = from_wide_units(bytes).or_else(|| String::from_utf8(bytes.into()).ok())?;
-    Some(text.trim_start_matches('\u{feff}').into())
 }
 
 /// The value of an assignment; `None` if a shell would expand it, or run something.
@@ -54,8 +48,9 @@ fn word(value: &str) -> Option<String> {
 }
 
 /// Parses a file.
-pub fn parse(bytes: &[u8]) -> Option<Parsed> {
-    let (text, mut parsed) = (text(bytes)?, Parsed::default());
+pub fn parse(bytes: &[u8]) -> Result<Parsed, NotUtf8> {
+    let text = utf8(bytes)?;
+    let mut parsed = Parsed::default();
     if text.as_bytes() != bytes || text.contains('\r') {
         let doubt = "a shell misreads it: save it as UTF-8 with Unix line ends, without a BOM";
         parsed.doubts.push(doubt.into());
@@ -82,18 +77,7 @@ pub fn parse(bytes: &[u8]) -> Option<Parsed> {
         parsed.literals.insert(name.into(), literal.into());
     }
     parsed.values.retain(|_, value| !value.is_empty());
-    Some(parsed)
-}
-
-/// The words of a command as restic splits it, without a shell.
-pub fn command(line: &str) -> Vec<&str> {
-    let mut quote = None;
-    let is_separator = |c: char| match (quote, c) {
-        (Some(open), _) => quote.take_if(|_| c == open).is_some(),
-        (None, '\'' | '"') => quote.replace(c).is_none(),
-        (None, _) => c == '\\' || c.is_whitespace(),
-    };
-    line.split(is_separator).filter(|word| !word.is_empty()).collect()
+    Ok(parsed)
 }
 
 #[cfg(test)]
@@ -117,16 +101,10 @@ mod tests {
     }
 
     #[test]
-    fn files_from_windows_are_read() {
+    fn files_from_windows_are_read_if_they_are_utf8() {
         let text = "\u{feff}RESTIC_A=b\r\n";
-        for bytes in [text.into(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
-            let parsed = parse(&bytes).unwrap();
-            assert_eq!((&*parsed.values["RESTIC_A"], parsed.doubts.len()), ("b", 1));
-        }
-    }
-
-    #[test]
-    fn quotes_group_the_words_of_a_command() {
-        assert_eq!(command("sh  -c 'echo \"$a\"' x"), ["sh", "-c", "echo \"$a\"", "x"]);
+        let parsed = parse(text.as_bytes()).unwrap();
+        assert_eq!((&*parsed.values["RESTIC_A"], parsed.doubts.len()), ("b", 1));
+        assert!(parse(&Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).is_err());
     }
 }

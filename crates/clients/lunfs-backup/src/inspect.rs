@@ -14,6 +14,7 @@ use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
 use lunfs_restic::repository::is_damage;
 use lunfs_terminal::out::{errln, outln};
+use lunfs_terminal::table::Table;
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Contents, Stored, map_path};
@@ -39,15 +40,17 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
         series: backup.series.clone(),
     };
     let listing = Listing { backups: all.clone().map(row).collect() };
-    settings.print(&listing, "ID        time                  disks  name");
-    for backup @ Backup { id, name, time, series, .. } in all.filter(|_| !settings.options.json) {
+    let mut table = Table::new(&["ID", "time", ">disks", "name"]);
+    for backup @ Backup { id, name, time, series, .. } in all {
         let remark = match (backup.pin(), series) {
             (Some((disk, _)), _) if *pins => format!(", made for the disk that was then {disk}"),
             (_, Some(series)) if catalogue.series(name).len() > 1 => format!(" (series {series})"),
             _ => String::new(),
         };
-        outln!("{}  {time:.0}  {:5}  {name}{remark}", id.short(), backup.disks().count());
+        let disks = backup.disks().count();
+        table.add(&[&id.short(), &format!("{time:.0}"), &disks, &format!("{name}{remark}")]);
     }
+    settings.print(&listing, &table.lines().join("\n"));
     require!(catalogue.unread == 0, Failed, "the list is incomplete");
     Ok(())
 }

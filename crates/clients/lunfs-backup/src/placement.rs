@@ -15,6 +15,7 @@ use lunfs_paths::{resolve, series};
 use lunfs_restic::id::Id;
 use lunfs_rules::advice;
 use lunfs_sys::random_bytes;
+use lunfs_sys::replace::{Draft, Outlives};
 use lunfs_sys::text::{decode, encode, hex};
 use lunfs_terminal::out::errln;
 use lunfs_vm::libvirt::copy::{NewDisk, NewFiles};
@@ -278,16 +279,6 @@ pub fn replace(path: &str, bytes: &[u8]) -> Result<()> {
     if fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) && fs::read(&path)? == bytes {
         return Ok(());
     }
-    let new = path.with_added_extension("new");
-    let write = || {
-        // The directory may belong to a user, who may have put a link there.
-        drop(fs::remove_file(&new));
-        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        // Before the rename: a crash in between must not leave a short file under the name.
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
-    };
-    write().with_context(|| format!("cannot write {}", encode(&path)))
+    let written = Draft::of(&path, bytes, 0o600).and_then(|draft| draft.replace(Outlives::Boot));
+    written.map(drop).with_context(|| format!("cannot write {}", encode(&path)))
 }

@@ -59,7 +59,7 @@ fn read_secrets(path: &Path) -> io::Result<Vec<u8>> {
 fn parsed(path: &Path) -> Result<Parsed> {
     let read = || match read_secrets(path) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(Parsed::default()),
-        bytes => env_file::parse(&bytes?).context("save it as UTF-8"),
+        bytes => anyhow::Ok(env_file::parse(&bytes?)?),
     };
     read().with_context(|| format!("cannot read {}", path.display()))
 }
@@ -72,7 +72,7 @@ impl From<Parsed> for Variables {
 }
 
 fn output_of(line: &str) -> Result<String> {
-    let words = env_file::command(line);
+    let words = shlex::split(line).context("a quote is not closed")?;
     let mut command = Command::new(words.first().context("it is empty")?);
     let output = command.args(&words[1..]).stderr(Stdio::inherit()).output()?;
     require!(output.status.success(), Failed, "{}", output.status);
@@ -112,7 +112,10 @@ impl Variables {
             if let Some(path) = all.remove(&format!("{name}_FILE")) {
                 let bytes = read_secrets(&base.join(&path))
                     .with_context(|| format!("cannot read {path}"))?;
-                let text = env_file::text(&bytes).with_context(|| format!("{path} is no text"))?;
+                // As restic reads it: a byte order mark may say UTF-16.
+                let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+                let is_text = !is_malformed && !text.contains('\0');
+                require!(is_text, Invalid, "{path} is no text; save it as UTF-8");
                 all.insert(name.into(), text.trim().into());
                 let former = String::from_utf8(bytes).ok().filter(|_| name == PASSWORD);
                 all.extend(former.map(|former| (FORMER.into(), former.trim().into())));

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, Read};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
-use lunfs_sys::text::{from_wide_units, hex};
+use lunfs_sys::text::hex;
 use sha2::digest::DynDigest;
 
 use crate::blob::{Blob, Stream};
@@ -92,8 +92,9 @@ impl Manifest {
     pub fn add(&mut self, path: &str, bytes: &[u8]) -> Result<()> {
         ensure!(bytes.len() <= LEN_MAX && self.0.len() < LEN_MAX / 64, "the manifest is too long");
         let dir = Rc::from(path.trim_start_matches("./").trim_end_matches(|c| c != '/'));
-        let text = from_wide_units(bytes).unwrap_or_else(|| String::from_utf8_lossy(bytes).into());
-        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
+        let (text, ..) = encoding_rs::UTF_8.decode(bytes);
+        ensure!(!text.contains('\0'), "the manifest is not UTF-8; convert it with iconv");
+        let lines = text.split(['\n', '\r']).map(str::trim);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let parsed = tagged(line).or_else(|| untagged(line));
             let [algorithm, name, sum] =

@@ -14,7 +14,6 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context, Result, bail, ensure};
 use encoding_rs::Encoding;
-use lunfs_sys::text::from_wide_units;
 
 use self::header::{HostedHeader, decode, in_bytes};
 use self::keys::Keys;
@@ -88,8 +87,8 @@ impl Descriptor {
     fn from_text(shown: &str, head: &[u8], mut text: Vec<u8>) -> Result<Descriptor> {
         let hosted: HostedHeader = decode(head);
         let is_hosted = hosted.magic == *b"KDMV";
-        if !is_hosted {
-            text = from_wide_units(&text).map_or(text, String::into_bytes);
+        if !is_hosted && let Some((encoding, _)) = Encoding::for_bom(&text) {
+            text = encoding.decode(&text).0.into_owned().into_bytes();
         }
         text.truncate(text.iter().position(|byte| *byte == 0).unwrap_or(text.len()));
         ensure!(

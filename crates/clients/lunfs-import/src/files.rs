@@ -1,7 +1,6 @@
 //! Reads single files of the sources of an import.
 
-use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -12,10 +11,9 @@ use lunfs_mover::job::Pace;
 use lunfs_mover::pipeline::{self, PIECE};
 use lunfs_mover::room::Room;
 use lunfs_paths::resolve;
+use lunfs_sys::replace::Draft;
 use lunfs_sys::text::{encode, hex};
 use lunfs_terminal::progress::Progress;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
 
 /// Reads a piece, and lends it to `work`.
@@ -57,21 +55,20 @@ pub fn extract(file: &dyn Blob, to: &Path, pace: &Pace) -> Result<String> {
     let mut partial = to.clone();
     partial.as_mut_os_string().push(PARTIAL_SUFFIX);
     let why = format!("{shown} exists; nothing was done: give the name of a new file");
-    // Only an early refusal: `publish` replaces no file.
+    // Only an early refusal: the rename replaces no file.
     require!(to.symlink_metadata().is_err(), Exists, "{why}");
     // A full volume would stall its guests.
     if let Some(on_volume) = resolve::writable_name(to)? {
         Room::of(&on_volume)?.ensure(file.stored())?;
     }
-    let copy = File::options().write(true).create_new(true).mode(0o600).open(&partial);
+    let copy = Draft::begin(to, "partial", 0o600);
     let copy = copy.with_context(|| format!("cannot create {shown}.partial"))?;
-    let done = fill(file, copy, pace).and_then(|()| publish(&partial, to));
-    done.inspect_err(|_| drop(fs::remove_file(&partial)))
-        .with_context(|| format!("cannot write {shown}"))?;
+    let done = fill(file, copy.file(), pace).and_then(|()| Ok(copy.create()?));
+    done.with_context(|| format!("cannot write {shown}"))?;
     Ok(shown)
 }
 
-fn fill(file: &dyn Blob, copy: File, pace: &Pace) -> Result<()> {
+fn fill(file: &dyn Blob, copy: &File, pace: &Pace) -> Result<()> {
     copy.set_len(file.size())?;
     let (mut at, mut bar) = (0, Progress::new("copying", file.size()));
     let mut next = || {
@@ -80,22 +77,11 @@ fn fill(file: &dyn Blob, copy: File, pace: &Pace) -> Result<()> {
         Ok((start < file.size()).then_some(start))
     };
     let work = |at| {
-        with_piece(file, at, pace, |bytes| pipeline::write_sparse(&copy, at, bytes)).map(|()| at)
+        with_piece(file, at, pace, |bytes| pipeline::write_sparse(copy, at, bytes)).map(|()| at)
     };
     pipeline::run(std::iter::from_fn(|| next().transpose()), work, |at| {
         bar.reach(at);
         Ok(())
     })?;
-    file.ensure_unchanged()?;
-    // Before it has its name, which a crash in between would give to a part of it.
-    Ok(copy.sync_all()?)
-}
-
-fn publish(partial: &Path, to: &Path) -> Result<()> {
-    match renameat_with(CWD, partial, CWD, to, RenameFlags::NOREPLACE) {
-        // NFS has no such rename.
-        Err(Errno::INVAL) => fs::hard_link(partial, to).and_then(|()| fs::remove_file(partial))?,
-        renamed => renamed?,
-    }
-    Ok(File::open(to.parent().unwrap_or(to))?.sync_all()?)
+    file.ensure_unchanged()
 }

@@ -4,11 +4,12 @@
 //! |---|---|
 //! | [`out`] | escaped text and JSON |
 //! | [`size`], [`time`] | the one parser and the one spelling of each |
-//! | [`progress`] | bars |
+//! | [`progress`], [`table`] | bars; columns |
 
 #![forbid(unsafe_code)]
 
 pub mod out;
 pub mod progress;
 pub mod size;
+pub mod table;
 pub mod time;

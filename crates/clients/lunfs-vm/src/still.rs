@@ -29,6 +29,7 @@ use lunfs_client::local_files::{names_in, read_note};
 use lunfs_client::process::Process;
 use lunfs_mover::plan::digest;
 use lunfs_rules::quoted;
+use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::timeout::with_timeout;
 use lunfs_terminal::out::errln;
 use serde::{Deserialize, Serialize};
@@ -111,12 +112,10 @@ impl Note {
 
     /// The services for metrics and the page read it too.
     fn write(&self) -> Result<()> {
-        let new = self.path().with_extension("new");
         fs::create_dir_all(NOTES)?;
         fs::set_permissions(NOTES, fs::Permissions::from_mode(0o755))?;
-        fs::write(&new, serde_json::to_vec(self)?)?;
-        fs::set_permissions(&new, fs::Permissions::from_mode(0o644))?;
-        Ok(fs::rename(&new, self.path())?)
+        replace(&self.path(), &serde_json::to_vec(self)?, Outlives::Process)?;
+        Ok(())
     }
 
     /// The notes whose shells are gone, in the order in which their pauses must end.

@@ -27,7 +27,7 @@ impl Dictionary {
         ensure!(label.len() <= 64, "the name of the encoding is too long");
         let mut this = Self::default();
         for (key, raw) in entries {
-            let new = value::decode(&unescape(raw), label)?;
+            let new = value::decode(&unescape(raw), label).with_context(|| value::shown(&key))?;
             let meaning = |text: &str| value::boolean(text).ok_or_else(|| text.to_owned());
             if this.values.get(&key).is_some_and(|old| meaning(old) != meaning(&new)) {
                 this.conflicts.insert(key.clone());
@@ -110,7 +110,10 @@ fn entries(bytes: &[u8]) -> Result<Vec<(String, &[u8])>> {
     let lines = lines.flat_map(|line| line.trim_ascii_end().split(|byte| *byte == b'\r'));
     let mut entries = Vec::new();
     for (line, number) in lines.map(<[u8]>::trim_ascii).zip(1..) {
-        ensure!(!line.contains(&0), "line {number} is not text; the file is damaged");
+        ensure!(
+            !line.contains(&0),
+            "line {number} is not text; the file is damaged, or in UTF-16 without a mark"
+        );
         if !is_blank(line) {
             ensure!(entries.len() < KEYS_MAX, "the file has more than {KEYS_MAX} keys");
             entries.push(entry(line).with_context(|| {
@@ -172,7 +175,7 @@ mod tests {
         for bytes in [
             &b"#!/bin/x\r\nK = \"\xc2\xa7|22\" # note\r\n"[..],
             b"\xef\xbb\xbfk=old\rk=|C2|a7|22",
-            b"k=\xa7|22",
+            b"k=\xa7|22\n.encoding=windows-1252",
             b"k=\x81\x98|22\n.Encoding = \"Shift_JIS\"",
             &wide.collect::<Vec<_>>(),
         ] {
@@ -182,7 +185,9 @@ mod tests {
 
     #[test]
     fn damaged_lines_are_refused() {
-        for text in ["key", "k = \"a", "k = \"a\" l = \"b\"", "k=1\n#\0", ".encoding=x\nk=|ff"] {
+        for text in
+            ["key", "k = \"a", "k = \"a\" l = \"b\"", "k=1\n#\0", ".encoding=x\nk=|ff", "k=|ff"]
+        {
             assert!(Dictionary::parse(text.as_bytes()).is_err(), "{text}");
         }
     }

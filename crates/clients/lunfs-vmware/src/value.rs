@@ -3,8 +3,8 @@
 use std::str::FromStr;
 
 use anyhow::{Context as _, Result, ensure};
-use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
-use lunfs_sys::text::{from_wide_units, hex, printable};
+use encoding_rs::Encoding;
+use lunfs_sys::text::{hex, printable};
 
 use crate::TEXT_MAX;
 
@@ -14,17 +14,21 @@ pub fn shown(text: &str) -> String {
     format!("\"{}{}\"", printable(start), if rest.is_empty() { "" } else { "..." })
 }
 
-/// Checks the length of a file, and decodes it if its first bytes tell the encoding.
+/// Checks the length of a file, and decodes it if it has a byte order mark.
 pub(crate) fn unicode(bytes: &[u8]) -> Result<Option<String>> {
     ensure!(bytes.len() <= TEXT_MAX, "the file is longer than {} MiB", TEXT_MAX >> 20);
-    let marked =
-        || bytes.starts_with(b"\xef\xbb\xbf").then(|| String::from_utf8_lossy(bytes).into());
-    Ok(from_wide_units(bytes)
-        .or_else(marked)
-        .map(|text| text.trim_start_matches('\u{feff}').into()))
+    let Some((encoding, mark)) = Encoding::for_bom(bytes) else { return Ok(None) };
+    strictly(encoding, &bytes[mark..]).map(Some)
 }
 
-/// Decodes text. Invalid UTF-8 is taken for Windows-1252, which old products did not declare.
+fn strictly(encoding: &'static Encoding, bytes: &[u8]) -> Result<String> {
+    let text = encoding.decode_without_bom_handling_and_without_replacement(bytes);
+    text.map(Into::into).with_context(|| {
+        format!("it is not valid {}; declare its encoding, or convert it to UTF-8", encoding.name())
+    })
+}
+
+/// Decodes text in the encoding that its file declares, or else in UTF-8.
 pub(crate) fn decode(bytes: &[u8], label: &[u8]) -> Result<String> {
     let label = String::from_utf8_lossy(label).to_ascii_lowercase();
     let standard = match label.trim_end_matches("-2000") {
@@ -37,10 +41,7 @@ pub(crate) fn decode(bytes: &[u8], label: &[u8]) -> Result<String> {
     let encoding = Encoding::for_label_no_replacement(standard.as_bytes())
         .with_context(|| format!("unknown encoding {}; convert the file to UTF-8", shown(&label)))?
         .output_encoding();
-    let is_undeclared = encoding == UTF_8 && str::from_utf8(bytes).is_err();
-    let encoding = if is_undeclared { WINDOWS_1252 } else { encoding };
-    let (text, _) = encoding.decode_without_bom_handling(bytes);
-    Ok(text.into())
+    strictly(encoding, bytes)
 }
 
 /// Parses the setting `name`, unless it is empty.

@@ -10,8 +10,9 @@ use lunfs_api::{record, request};
 use lunfs_client::location;
 use lunfs_format::BLOCK;
 use lunfs_paths::resolve::{self, Mounts};
-use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::out::{self, errln, or_dash};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -82,21 +83,28 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(Output { mounts: rows });
         return Ok(code);
     }
-    print(["label", "size", "used", "available", "use", "space", "freeing", "mounted on"]);
+    let titles =
+        ["label", ">size", ">used", ">available", ">use", "space", ">freeing", "mounted on"];
+    let mut table = Table::new(&titles);
     for row in &rows {
         let [size, used, available, freeing] =
             [row.size, row.used, row.available, row.freeing].map(|bytes| or_dash(bytes.map(Size)));
         let percent = or_dash(row.used_percent.map(|percent| format!("{percent}%")));
         let label = if row.label.is_empty() { "-" } else { &row.label };
         let fullness = or_dash(row.fullness.as_ref());
-        print([label, &size, &used, &available, &percent, &fullness, &freeing, &row.mountpoint]);
+        table.add(&[
+            &label,
+            &size,
+            &used,
+            &available,
+            &percent,
+            &fullness,
+            &freeing,
+            &row.mountpoint,
+        ]);
     }
+    table.print();
     Ok(code)
-}
-
-fn print([label, size, used, available, percent, fullness, freeing, point]: [&str; 8]) {
-    let space = format!("{size:>10} {used:>10} {available:>10} {percent:>4}  {fullness:8}");
-    outln!("{label:16} {space} {freeing:>10}  {point}");
 }
 
 fn row(Overview { properties, mount, .. }: Overview) -> Row {

@@ -16,6 +16,7 @@ use lunfs_paths::{resolve, series};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::table::Table;
 use lunfs_terminal::time::{self, duration};
 
 use super::status;
@@ -138,7 +139,7 @@ fn list(dir: Option<&Path>) -> (Vec<ExpectedRow>, bool) {
 }
 
 fn print(rows: &[ExpectedRow]) {
-    outln!("{:11}  {:8}  {:>12}  {:>8}  name", "kind", "state", "last good", "limit");
+    let mut table = Table::new(&["kind", "state", ">last good", ">limit", "name"]);
     for ExpectedRow {
         subject: Subject { kind, name, target, .. },
         state,
@@ -150,8 +151,9 @@ fn print(rows: &[ExpectedRow]) {
         let ago = |ms| format!("{} ago", duration(now_ms().saturating_sub(ms) / 1000));
         let (last, limit) = (last_good_ms.map_or("never".into(), ago), duration(age_max_ms / 1000));
         let to = if target.is_empty() { String::new() } else { format!(" to {target}") };
-        outln!("{kind:11}  {state:8}  {last:>12}  {limit:>8}  {name}{to}");
+        table.add(&[kind, state, &last, &limit, &format!("{name}{to}")]);
     }
+    table.print();
 }
 
 impl Work {

@@ -12,7 +12,8 @@ use lunfs_client::location;
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::out::{self, errln};
+use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -61,10 +62,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(Output { exports });
         return Ok(status);
     }
-    outln!("{:14} {:10} {:>7}  {:40} file", "protocol", "access", "clients", "socket");
-    for export in &exports {
-        print(export);
-    }
+    let mut table = Table::new(&["protocol", "access", ">clients", "socket", "file"]);
+    exports.iter().for_each(|export| add_row(&mut table, export));
+    table.print();
     Ok(status)
 }
 
@@ -89,7 +89,7 @@ fn with_mount_point(mount: &Mount, exports: Vec<Export>) -> Vec<Served> {
     exports.into_iter().map(served).collect()
 }
 
-fn print(served: &Served) {
+fn add_row(table: &mut Table, served: &Served) {
     let Export { protocol, clients, socket, read_only, state, loop_device, .. } = &served.export;
     let access = if *read_only { "read-only" } else { "read-write" };
     let state = state.as_ref().filter(|state| **state != ExportState::Ok);
@@ -97,7 +97,7 @@ fn print(served: &Served) {
     let state = state.unwrap_or_default();
     let file = served.file().unwrap_or("(hidden)".into());
     let device = loop_device.as_ref().map(|device| format!(" as {device}")).unwrap_or_default();
-    outln!("{protocol:14} {access:10} {clients:>7}  {socket:40} {file}{device}{state}");
+    table.add(&[protocol, &access, clients, socket, &format!("{file}{device}{state}")]);
 }
 
 impl Served {

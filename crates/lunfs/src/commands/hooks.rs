@@ -13,6 +13,7 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::table::Table;
 use lunfs_terminal::time;
 
 /// The default of `--timeout`.
@@ -154,13 +155,14 @@ fn row(hook: &Hook) -> Result<Row> {
 }
 
 fn print(rows: &[Row]) {
-    outln!("{:24} {:>7}  state", "hook", "pending");
+    let mut table = Table::new(&["hook", ">pending", "state"]);
     for Row { name, ignored, pending, failure } in rows {
         let state = match (ignored, failure) {
             (Some(why), _) => format!("ignored: {why}"),
             (None, Some(why)) => format!("failed: {why}"),
             (None, None) => "ok".into(),
         };
-        outln!("{name:24} {pending:>7}  {state}");
+        table.add(&[name, pending, &state]);
     }
+    table.print();
 }

@@ -14,6 +14,7 @@ use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
 use lunfs_paths::resolve;
 use lunfs_terminal::out::{self, or_dash, outln};
+use lunfs_terminal::table::Table;
 
 use crate::source::reader::{Reader, Slot};
 use crate::source::sharing;
@@ -67,15 +68,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         out::json(Listing { hosts, fence, reservation });
         return Ok(ExitCode::SUCCESS);
     }
-    outln!(
-        "{:>5}  {:20} {:9} {:>11}  {:>8}  silent",
-        "slot",
-        "host",
-        "state",
-        "incarnation",
-        "process"
-    );
-    hosts.iter().for_each(|host| print(host, properties.claim_ms.into()));
+    let mut table = Table::new(&[">slot", "host", "state", ">incarnation", ">process", "silent"]);
+    hosts.iter().for_each(|host| add_row(&mut table, host, properties.claim_ms.into()));
+    table.print();
     if let Some(report) = reservation {
         outln!("");
         outln!("{:14}{}", "fence", array::FENCE);
@@ -127,7 +122,7 @@ fn row(slot: SlotNo, heartbeat: &Result<Heartbeat, DecodeError>, known: Option<&
     Host { state, known_by: Some(known.map(|known| known.reason().into())), ..host }
 }
 
-fn print(host: &Host, claim_ms: u64) {
+fn add_row(table: &mut Table, host: &Host, claim_ms: u64) {
     let times =
         host.monitored.as_ref().map(|monitored| (monitored.silence_ms, monitored.timeout_ms));
     let late_writes = host.monitored.as_ref().and_then(|monitored| monitored.late_writes_ms);
@@ -143,12 +138,7 @@ fn print(host: &Host, claim_ms: u64) {
         (Some(silence), _) => format!("{silence} ms"),
     };
     let heartbeat = host.heartbeat.as_ref();
-    outln!(
-        "{:>5}  {:20} {:9} {:>11}  {:>8}  {silent}",
-        host.slot,
-        or_dash(host.name()),
-        host.state,
-        or_dash(heartbeat.map(|heartbeat| heartbeat.incarnation)),
-        or_dash(heartbeat.map(|heartbeat| heartbeat.pid))
-    );
+    let incarnation = or_dash(heartbeat.map(|heartbeat| heartbeat.incarnation));
+    let pid = or_dash(heartbeat.map(|heartbeat| heartbeat.pid));
+    table.add(&[&host.slot, &or_dash(host.name()), &host.state, &incarnation, &pid, &silent]);
 }

@@ -1,7 +1,5 @@
 //! `lunfs inspect`: dumps on-disk structures, using the production decoders.
 
-mod json;
-
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -183,15 +181,20 @@ struct Dump {
 }
 
 impl Dump {
-    fn show<T: Debug, E: std::fmt::Display>(&mut self, title: &str, decoded: Result<T, E>) {
-        let debug = match decoded {
-            Ok(value) => format!("{value:?}"),
+    fn show<T: Debug + serde::Serialize, E: std::fmt::Display>(
+        &mut self,
+        title: &str,
+        decoded: Result<T, E>,
+    ) {
+        let value = match decoded {
+            Ok(value) => value,
             Err(why) => return self.note(title, &format!("refused: {why}")),
         };
+        let debug = format!("{value:?}");
         match &mut self.json {
             Some(all) => {
                 let r#type = debug.split([' ', '(']).next().unwrap_or_default().into();
-                let decoded = Some(Decoded { r#type, fields: json::value(&debug) });
+                let decoded = Some(Decoded { r#type, fields: out::to_value(value) });
                 all.push(Row { title: title.into(), decoded, note: None });
             }
             None => {

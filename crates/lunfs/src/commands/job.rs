@@ -19,6 +19,7 @@ use lunfs_sys::run::jobs::saved_jobs;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 use lunfs_terminal::time::{self, duration};
 
 /// Command-line arguments.
@@ -172,7 +173,7 @@ fn list(List { dir, json }: &List) -> Result<ExitCode> {
 }
 
 fn print_table(jobs: &[Job], workers: &[Saved]) {
-    outln!("{:12}  {:9}  {:19}  {:>14}  {:>10}  disk", "job", "kind", "state", "started", "time");
+    let mut table = Table::new(&["job", "kind", "state", ">started", ">time", "disk"]);
     for job in jobs {
         let Job { id, kind, .. } = job;
         let state = job::state(job);
@@ -180,8 +181,9 @@ fn print_table(jobs: &[Job], workers: &[Saved]) {
         let disk = job.path.clone().unwrap_or_else(|| format!("(on {})", job.mountpoint));
         let whole = workers.iter().find(|worker| worker.parts.contains(id));
         let part = whole.map(|worker| format!(" (part of {})", worker.job.id)).unwrap_or_default();
-        outln!("{id:12}  {kind:9}  {state:19}  {started:>14}  {time:>10}  {disk}{part}");
+        table.add(&[id, kind, &state, &started, &time, &format!("{disk}{part}")]);
     }
+    table.print();
 }
 
 fn show(Named { id, json }: &Named) -> Result<ExitCode> {

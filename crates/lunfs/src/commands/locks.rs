@@ -13,6 +13,7 @@ use lunfs_rules::ha::lock::{Mode, Presence};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
+use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -73,33 +74,30 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     if locks.is_empty() {
         outln!("this host holds no on-disk lock there");
     } else {
-        outln!("{:>12}  {:14} {:>10}  generation", "block", "mode", "holder");
-    }
-    for Lock { address, mode, holder, generation, .. } in &locks {
-        outln!("{address:>12}  {mode:14} {:>10}  {generation}", or_dash(holder.as_ref()));
+        let mut table = Table::new(&[">block", "mode", ">holder", "generation"]);
+        for Lock { address, mode, holder, generation, .. } in &locks {
+            table.add(&[address, mode, &or_dash(holder.as_ref()), generation]);
+        }
+        table.print();
     }
     if !range_locks.is_empty() {
+        let mut table =
+            Table::new(&[">file", "host", ">process", "call", "mode", "state", "bytes"]);
+        for RangeLock { file, host, pid, call, mode, state, first, last, .. } in range_locks {
+            let bytes =
+                format!("{first} to {}", last.map_or("end".into(), |last| last.to_string()));
+            table.add(&[&file, &or_dash(host), &pid, &call, &mode, &state, &bytes]);
+        }
         outln!("");
-        outln!(
-            "{:>12}  {:20} {:>8}  {:5}  {:5}  {:7}  bytes",
-            "file",
-            "host",
-            "process",
-            "call",
-            "mode",
-            "state"
-        );
-    }
-    for RangeLock { file, host, pid, call, mode, state, first, last, .. } in range_locks {
-        let (host, last) = (or_dash(host), last.map_or("end".into(), |last| last.to_string()));
-        outln!("{file:>12}  {host:20} {pid:>8}  {call:5}  {mode:5}  {state:7}  {first} to {last}");
+        table.print();
     }
     if !named_locks.is_empty() {
+        let mut table = Table::new(&["name", "state", "mode", "host", ">process", "token"]);
+        for NamedLock { name, state, mode, host, pid, token } in named_locks {
+            table.add(&[&name, &state, &mode, &host, &pid, &or_dash(token)]);
+        }
         outln!("");
-        outln!("{:28} {:8}  {:9}  {:20} {:>8}  token", "name", "state", "mode", "host", "process");
-    }
-    for NamedLock { name, state, mode, host, pid, token } in named_locks {
-        outln!("{name:28} {state:8}  {mode:9}  {host:20} {pid:>8}  {}", or_dash(token));
+        table.print();
     }
     Ok(ExitCode::SUCCESS)
 }

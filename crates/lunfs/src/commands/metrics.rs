@@ -24,7 +24,7 @@ use lunfs_terminal::out::{self, outln};
 use self::family::{Family, Sample};
 use self::text::Format;
 use crate::commands::status;
-use crate::http::{Address, Listener, Request, Response};
+use crate::http::{self, Address, Listener, Request, Response, StatusCode};
 
 /// The least time between two queries of the daemons, however many clients ask.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ struct Query {
 }
 
 /// Command-line arguments.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct Options {
     /// Only these mount points, which are also reported while not mounted [default: all]
     dirs: Vec<PathBuf>,
@@ -110,17 +110,18 @@ fn serve(options: &Options, address: &Address) -> Result<ExitCode> {
     }
     let latest =
         Mutex::new(Query { began: Instant::now(), diagnosed: None, result: Ok(Vec::new()) });
-    listener.serve(&|request| respond(request, options, &latest))
+    let options = options.clone();
+    listener.serve(move |request| respond(request, &options, &latest))
 }
 
-fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> Response {
+fn respond(request: &Request, options: &Options, latest: &Mutex<Query>) -> Response {
     let is_port = matches!(options.listen, Some(Address::Port(_)));
     if is_port && !options.allow_remote && request.has_dns_name() {
         let why = "ask for localhost or an IP address, or give `lunfs metrics` --allow-remote";
-        return Response::error("403 Forbidden", why);
+        return http::error(StatusCode::FORBIDDEN, why);
     }
-    if request.path != "/metrics" {
-        return Response::error("404 Not Found", "the metrics are at /metrics");
+    if request.path() != "/metrics" {
+        return http::error(StatusCode::NOT_FOUND, "the metrics are at /metrics");
     }
     let format = Format::accepted_by(request.header("Accept"));
     // Clients are anonymous, and must not use up the connections or the time of a daemon. Those
@@ -133,8 +134,8 @@ fn respond(request: &Request<'_>, options: &Options, latest: &Mutex<Query>) -> R
         latest.result = collect(options, &mut latest.diagnosed);
     }
     match &latest.result {
-        Ok(all) => Response::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
-        Err(error) => Response::error("500 Internal Server Error", format!("{error:#}")),
+        Ok(all) => http::ok(format.content_type(), text::lines(all, format).join("\n") + "\n"),
+        Err(error) => http::error(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")),
     }
 }
 

@@ -20,6 +20,7 @@ use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -258,11 +259,10 @@ fn print_directory(dir: &Directory, json: bool) -> Result<ExitCode> {
     if json {
         out::json(Listing { snapshots: all });
     } else {
-        print_head();
         all.sort_by(|a, b| {
             a.path.cmp(&b.path).then_with(|| by_age(&a.listed.snapshot, &b.listed.snapshot))
         });
-        all.iter().for_each(|row| print_row(&format!("{}@", row.path), &row.listed));
+        print_table(all.iter().map(|row| (format!("{}@", row.path), &row.listed)));
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -275,29 +275,21 @@ fn rows(path: &str, snapshots: Vec<ListedSnapshot>) -> Vec<Row> {
 pub fn print(snapshots: &[ListedSnapshot]) {
     let mut snapshots = Vec::from_iter(snapshots);
     snapshots.sort_by(|a, b| by_age(&a.snapshot, &b.snapshot));
-    print_head();
-    for snapshot in snapshots {
-        print_row("", snapshot);
+    print_table(snapshots.into_iter().map(|snapshot| (String::new(), snapshot)));
+}
+
+/// Each snapshot comes with what precedes its name.
+fn print_table<'s>(rows: impl Iterator<Item = (String, &'s ListedSnapshot)>) {
+    let mut table =
+        Table::new(&["created", ">size", ">reads", ">allocated", ">gives back", "snapshot"]);
+    for (prefix, ListedSnapshot { snapshot, space, .. }) in rows {
+        let Snapshot { name, created, size, .. } = snapshot;
+        let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
+        let reads = or_dash(space.as_ref().and_then(|space| space.referenced).map(Size));
+        let name = format!("{prefix}{name}");
+        table.add(&[created, &Size(*size), &reads, &own, &freed(space.as_ref()), &name]);
     }
-}
-
-fn print_head() {
-    outln!(
-        "{:24}  {:>10}  {:>10}  {:>10}  {:>10}  snapshot",
-        "created",
-        "size",
-        "reads",
-        "allocated",
-        "gives back"
-    );
-}
-
-fn print_row(prefix: &str, ListedSnapshot { snapshot, space, .. }: &ListedSnapshot) {
-    let Snapshot { name, created, size, .. } = snapshot;
-    let (size, freed) = (Size(*size).to_string(), freed(space.as_ref()));
-    let own = or_dash(space.as_ref().map(|space| Size(space.allocated)));
-    let reads = or_dash(space.as_ref().and_then(|space| space.referenced).map(Size));
-    outln!("{created:24}  {size:>10}  {reads:>10}  {own:>10}  {freed:>10}  {prefix}{name}");
+    table.print();
 }
 
 /// The space that deletion would free. Without a scan, only an upper bound is known.

@@ -26,7 +26,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::commands::status;
-use crate::http::{Address, Listener, Request, Response};
+use crate::http::{self, Address, Listener, Request, Response, StatusCode};
 
 /// Path, media type and text of the page's files.
 const FILES: [(&str, &str, &str); 7] = [
@@ -117,7 +117,8 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         None => new_token(),
     };
     announce(options, url, &token);
-    listener.serve(&|request| respond(request, &token, &options.dirs))
+    let dirs = options.dirs.clone();
+    listener.serve(move |request| respond(request, &token, &dirs))
 }
 
 fn announce(options: &Options, url: String, token: &str) {
@@ -158,19 +159,19 @@ fn stored_token(path: &Path) -> Result<String> {
     Ok(token)
 }
 
-fn respond(request: &Request<'_>, token: &str, dirs: &[PathBuf]) -> Response {
-    if let Some((_, content_type, text)) = FILES.iter().find(|(path, ..)| *path == request.path) {
-        return Response::ok(content_type, *text);
+fn respond(request: &Request, token: &str, dirs: &[PathBuf]) -> Response {
+    if let Some((_, content_type, text)) = FILES.iter().find(|(path, ..)| *path == request.path()) {
+        return http::ok(content_type, *text);
     }
-    if !["/state", "/problems"].contains(&request.path) {
-        return Response::error("404 Not Found", "the page is at /");
+    if !["/state", "/problems"].contains(&request.path()) {
+        return http::error(StatusCode::NOT_FOUND, "the page is at /");
     }
     let given = request.header("Authorization").strip_prefix("Bearer ").unwrap_or_default();
     if !is_same_secret(given, token) {
-        return Response::error("403 Forbidden", "this needs the token of `lunfs ui`");
+        return http::error(StatusCode::FORBIDDEN, "this needs the token of `lunfs ui`");
     }
     let points = resolve::watched_points(dirs);
-    let answer = match request.path {
+    let answer = match request.path() {
         "/state" => monitor::targets(&points).map(|targets| state(request, &targets)),
         // This reads the volumes, so the page asks rarely.
         _ => Ok(problems(&status::diagnose(&points, status::TIMEOUT))),
@@ -178,9 +179,9 @@ fn respond(request: &Request<'_>, token: &str, dirs: &[PathBuf]) -> Response {
     match answer {
         Ok(mut value) => {
             make_printable(&mut value);
-            Response::ok("application/json", value.to_string())
+            http::ok("application/json", value.to_string())
         }
-        Err(error) => Response::error("500 Internal Server Error", format!("{error:#}")),
+        Err(error) => http::error(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")),
     }
 }
 
@@ -191,7 +192,7 @@ fn is_same_secret(a: &str, b: &str) -> bool {
 }
 
 /// The list of mounts, and the state of the chosen one.
-fn state(request: &Request<'_>, targets: &[Target]) -> Value {
+fn state(request: &Request, targets: &[Target]) -> Value {
     let mounts =
         targets.iter().map(|target| Choice { key: key(target), point: encode(&target.point) });
     let chosen = chosen(request, targets).map(|target| Chosen {
@@ -215,11 +216,11 @@ fn key(target: &Target) -> String {
     hex(target.point.as_os_str().as_bytes())
 }
 
-fn chosen<'t>(request: &Request<'_>, targets: &'t [Target]) -> Option<&'t Target> {
+fn chosen<'t>(request: &Request, targets: &'t [Target]) -> Option<&'t Target> {
     targets.iter().find(|target| key(target) == request.parameter("mount")).or(targets.first())
 }
 
-fn cursor(request: &Request<'_>) -> Cursor {
+fn cursor(request: &Request) -> Cursor {
     let [started_ms, events, samples, surveys] = ["started_ms", "events", "samples", "surveys"]
         .map(|name| request.parameter(name).parse().unwrap_or(0));
     Cursor { started_ms, events, samples, surveys }

@@ -10,6 +10,7 @@ use lunfs_health::VmRow;
 pub use lunfs_health::VmTable as Listing;
 use lunfs_sys::timeout::with_timeout;
 use lunfs_terminal::out::{self, errln, outln};
+use lunfs_terminal::table::Table;
 use lunfs_terminal::time::duration;
 use lunfs_vm::census;
 
@@ -107,15 +108,11 @@ pub fn lines(Listing { mut vms, vm_notes }: Listing, now_ms: u64, rows_max: usiz
         vms.sort_by_key(|vm| (vm.attention.is_empty(), vm.has_backup || vm.has_replica));
         vms.truncate(rows_max);
     }
-    let mut rows = vec![TITLES.map(String::from)];
-    rows.extend(vms.iter().map(|vm| cells(vm, now_ms)));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: [usize; 8] = std::array::from_fn(|column| width(column).unwrap_or(0));
-    let line = |row: &[String; 8]| {
-        let padded = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}"));
-        Vec::from_iter(padded).join("  ").trim_end().to_owned()
-    };
-    let mut lines = Vec::from_iter(rows.iter().map(line));
+    let mut table = Table::new(&TITLES);
+    for vm in &vms {
+        table.add(&cells(vm, now_ms).each_ref().map(|cell| cell as _));
+    }
+    let mut lines = table.lines();
     lines.extend((count > rows_max).then(|| {
         format!("`lunfs vm list` shows all {count} VMs; {unprotected} have no backup or replica")
     }));

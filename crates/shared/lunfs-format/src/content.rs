@@ -15,7 +15,7 @@ const FORM_NODE: u16 = 2;
 const FORM_ROOT: u16 = 3;
 
 /// The root of a B+tree.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, serde::Serialize)]
 pub enum Tree {
     /// The tree has no entries.
     #[default]
@@ -29,7 +29,7 @@ pub enum Tree {
 /// The content of an inode, excluding extended attributes.
 ///
 /// `Empty` and `Tree(Tree::Empty)` have the same encoding and decode as `Empty`.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, serde::Serialize)]
 pub enum Content {
     /// No content.
     #[default]

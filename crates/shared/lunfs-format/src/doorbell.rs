@@ -64,7 +64,7 @@ numbered! {
 }
 
 /// A request to the host that owns the slot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Doorbell {
     /// The state of the entry.
     pub state: BellState,

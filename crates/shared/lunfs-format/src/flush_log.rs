@@ -43,7 +43,7 @@ impl Structure for RawFlushRecord {
 }
 
 /// The flush log as the inode of its layer names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct FlushLog {
     /// Its first block.
     pub at: BlockNo,

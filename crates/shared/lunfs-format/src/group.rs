@@ -36,7 +36,7 @@ impl Structure for RawGroup {
 }
 
 /// The header of an allocation group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Group {
     /// Version of the header.
     pub version: Version,
@@ -122,7 +122,7 @@ fn check_blocks(blocks: u32) -> Result<(), DecodeError> {
 }
 
 /// The allocation bitmap of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Bitmap {
     blocks: u32,
     words: Vec<u64>,

@@ -145,7 +145,7 @@ fn seal_flags(seal: Option<Feature>) -> u16 {
 }
 
 /// A decoded heartbeat sector.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Heartbeat {
     /// The slot number.
     pub slot: SlotNo,

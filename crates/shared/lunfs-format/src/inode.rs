@@ -108,7 +108,7 @@ numbered! {
 }
 
 /// A file, directory, symlink or device node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Inode {
     /// Version of the inode.
     pub version: Version,

@@ -78,7 +78,7 @@ impl Structure for RawRecordHead {
 }
 
 /// The journal header, which points to the tail where replay starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct JournalHeader {
     /// The slot that owns the journal.
     pub slot: SlotNo,
@@ -128,7 +128,7 @@ impl JournalHeader {
 }
 
 /// A record's operation on one block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub enum RecordEntry {
     /// Writes an image, which follows the head blocks.
     Image {
@@ -151,7 +151,7 @@ pub enum RecordEntry {
 }
 
 /// A head block of a record.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct RecordHead {
     /// The slot that owns the journal.
     pub slot: SlotNo,

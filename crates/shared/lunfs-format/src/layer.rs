@@ -13,7 +13,7 @@ use crate::units::{BlockNo, SIZE_MAX, Timestamp};
 const NANOS_PER_SECOND: u32 = 1_000_000_000;
 
 /// A reference to a layer or to its disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct LayerRef {
     /// Address of its lock.
     pub addr: BlockNo,
@@ -46,7 +46,7 @@ impl LayerRef {
 }
 
 /// The layer-specific fields of an inode.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Layer {
     /// The map is immutable, except for merges.
     pub frozen: bool,

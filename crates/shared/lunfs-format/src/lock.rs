@@ -71,7 +71,7 @@ numbered! {
 
 /// Lock value block: identifies the protected block as of the last release. All zero if not set
 /// yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Lvb {
     /// Version of the protected block.
     pub version: Version,
@@ -80,7 +80,7 @@ pub struct Lvb {
 }
 
 /// A decoded lock sector.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Lock {
     /// The lock mode.
     pub mode: LockMode,

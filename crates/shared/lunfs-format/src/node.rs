@@ -47,7 +47,7 @@ impl Structure for RawNode {
 pub type Entry = (EntryBytes, EntryBytes);
 
 /// A B+tree node.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Node {
     /// Height above the leaves.
     pub level: u16,
@@ -139,7 +139,7 @@ fn split_entry(bytes: &[u8]) -> Option<(Entry, &[u8])> {
 }
 
 /// A node stored in a separate block.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct NodeBlock {
     /// Version of the block.
     pub version: Version,

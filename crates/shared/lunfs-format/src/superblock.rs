@@ -89,7 +89,7 @@ impl Structure for RawSuperblock {
 }
 
 /// Failure detection timing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Timing {
     /// Heartbeat interval.
     pub heartbeat_ms: u32,
@@ -143,7 +143,7 @@ impl Locking {
 }
 
 /// A decoded superblock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Superblock {
     /// The volume id in all block headers.
     pub volume: VolumeId,

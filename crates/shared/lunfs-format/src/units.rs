@@ -16,7 +16,7 @@ pub type Block = [u8; BLOCK];
 pub type Sector = [u8; SECTOR];
 
 /// The number of a block, counted from the start of the volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct BlockNo(pub u64);
 
 impl BlockNo {
@@ -38,7 +38,7 @@ impl fmt::Display for BlockNo {
 }
 
 /// The number of a slot in the heartbeat region.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct SlotNo(pub u32);
 
 impl fmt::Display for SlotNo {
@@ -48,7 +48,7 @@ impl fmt::Display for SlotNo {
 }
 
 /// Identifies one use of a slot; increases from each use to the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct Incarnation(pub u64);
 
 impl fmt::Display for Incarnation {
@@ -58,7 +58,7 @@ impl fmt::Display for Incarnation {
 }
 
 /// The identity of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct VolumeId(pub [u8; 16]);
 
 impl fmt::Display for VolumeId {
@@ -74,7 +74,7 @@ impl fmt::Display for VolumeId {
 }
 
 /// The version of a metadata block, or the generation of a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct Version {
     /// Identifies the allocation of the address; compared first.
     pub birth: u64,
@@ -97,7 +97,7 @@ impl fmt::Display for Version {
 }
 
 /// A wall-clock time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct Timestamp {
     /// Seconds since 1970.
     pub seconds: i64,
@@ -106,7 +106,7 @@ pub struct Timestamp {
 }
 
 /// A host, identified by slot and incarnation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, serde::Serialize)]
 pub struct Holder {
     /// Its slot.
     pub slot: SlotNo,
@@ -121,7 +121,7 @@ impl fmt::Display for Holder {
 }
 
 /// The key under which a host is registered with the array for persistent reservations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct ReservationKey(pub NonZeroU64);
 
 impl ReservationKey {

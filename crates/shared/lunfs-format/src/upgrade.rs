@@ -22,7 +22,7 @@ pub(crate) const INCOMPAT_UPGRADE: u64 = INCOMPAT_SUBEXTENTS
     | INCOMPAT_UPGRADING_FLUSH_LOGS;
 
 /// A feature that no older host may meet. A volume gains them in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub enum Feature {
     /// Since 0.4.0.
     Subextents,

@@ -50,22 +50,19 @@ pub fn decode(text: &str) -> OsString {
     OsString::from_vec(name)
 }
 
-/// Decodes UTF-16 and UTF-32. Without a byte order mark, the first character is taken for ASCII.
-pub fn from_wide_units(bytes: &[u8]) -> Option<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    let utf32 = |unit: fn([u8; 4]) -> u32| {
-        let chars = bytes.as_chunks().0.iter().map(|word| char::from_u32(unit(*word)));
-        chars.map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
-    };
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Some(utf32(u32::from_le_bytes)),
-        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Some(utf32(u32::from_be_bytes)),
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(utf16(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(utf16(u16::from_be_bytes)),
-        _ => None,
+/// A line of a file is not in UTF-8.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {0} is not UTF-8; save the file in that encoding, or convert it with iconv")]
+pub struct NotUtf8(pub usize);
+
+/// The text of a file in UTF-8, without its byte order mark. UTF-16 has zero bytes, and is refused.
+pub fn utf8(bytes: &[u8]) -> Result<&str, NotUtf8> {
+    let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let text = valid.split('\0').next().unwrap_or_default();
+    if text.len() < bytes.len() {
+        return Err(NotUtf8(text.split('\n').count()));
     }
+    Ok(text.trim_start_matches('\u{feff}'))
 }
 
 /// Escapes line breaks, terminal control sequences and bidirectional overrides. The escapes are
@@ -131,6 +128,15 @@ mod tests {
         }
         for none in ["\0", "a\0f", "a\0zz", "\0\u{e9}"] {
             assert!(decode(none).as_bytes().contains(&0), "{none:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_utf8_with_or_without_a_mark_or_names_its_first_other_line() {
+        assert_eq!(utf8("\u{feff}caf\u{e9}\r\n".as_bytes()), Ok("caf\u{e9}\r\n"));
+        assert_eq!(utf8(b""), Ok(""));
+        for (bytes, line) in [(&b"a\ncaf\xe9"[..], 2), (b"\xff\xfea\0", 1), (b"a\0\n\0", 1)] {
+            assert_eq!(utf8(bytes), Err(NotUtf8(line)));
         }
     }
 

@@ -17,7 +17,6 @@ use lunfs_terminal::out::errln;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::env_file;
 use crate::saved_vm::SavedVm;
 
 /// Without these, ssh asks for a password, and waits for hours for a dead peer.
@@ -178,7 +177,7 @@ impl<'a> Site<'a> {
             command.args(["replicate", "--serve"]);
             return Ok(command);
         };
-        let words = env_file::command(self.ssh);
+        let words = shlex::split(self.ssh).context("a quote of --ssh is not closed")?;
         let mut command = Command::new(words.first().context("--ssh is empty")?);
         command.args(&words[1..]).args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]));
         command.args(["-T", "--", host, "lunfs replicate --serve"]);

@@ -20,6 +20,7 @@ use lunfs_rules::advice;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 use lunfs_terminal::out::errln;
+use lunfs_terminal::table::Table;
 use lunfs_vm::proxmox::Task;
 use lunfs_vm::{ensure_settled, existing};
 
@@ -253,14 +254,14 @@ pub fn list(vm: &str, json: bool) -> Result<()> {
     let rows = found.into_values().flatten().map(|snapshot| snapshot.row(&managed));
     let mut snapshots = rows.collect::<Result<Vec<_>>>()?;
     snapshots.sort_by_key(|row| row.created_ms);
-    let mut lines = vec![format!("{:24} {:23} {:>5}", "snapshot", "created", "disks")];
+    let mut table = Table::new(&["snapshot", "created", ">disks", ""]);
     for VmSnapshot { name, created_ms, disks, defect, .. } in &snapshots {
         let created =
             jiff::Timestamp::from_millisecond((*created_ms).cast_signed())?.strftime("%F %T UTC");
-        let defect = defect.as_ref().map(|why| format!("  incomplete: {why}")).unwrap_or_default();
-        lines.push(format!("{name:24} {created} {:>5}{defect}", disks.len()));
+        let defect = defect.as_ref().map(|why| format!("incomplete: {why}")).unwrap_or_default();
+        table.add(&[name, &created, &disks.len(), &defect]);
     }
-    super::print(json, VmSnapshots { snapshots }, lines);
+    super::print(json, VmSnapshots { snapshots }, table.lines());
     Ok(())
 }
 

@@ -3,12 +3,11 @@
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use lunfs_sys::replace::{Draft, Outlives};
 
 use super::{Backend, File, Kind};
 use crate::id::{Id, random};
@@ -79,7 +78,7 @@ impl Backend for Directory {
 
     fn write(&self, file: File, bytes: &[u8]) -> Result<()> {
         let path = self.0.join(file.path());
-        let new = path.with_extension(format!("tmp-{}", Id(random()).short()));
+        let extension = format!("tmp-{}", Id(random()).short());
         let dir = path.parent().context("a file is in a directory")?;
         // As in restic, the group gets access if it can read `config`.
         let config = self.0.join("config");
@@ -93,17 +92,12 @@ impl Backend for Directory {
                 make(&self.0.join(kind.directory()), mode)?;
             }
             make(dir, mode)?;
-            let mut file =
-                fs::File::options().write(true).create_new(true).mode(0o400).open(&new)?;
-            add_permissions(&file, mode & 0o440);
-            file.write_all(bytes)?;
-            // Before the rename: a crash in between must not leave a short file under its name.
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            sync(dir)
+            let draft = Draft::begin(&path, &extension, 0o400)?;
+            add_permissions(draft.file(), mode & 0o440);
+            draft.file().write_all(bytes)?;
+            draft.replace(Outlives::Boot).map(drop)
         };
-        let written = write().inspect_err(|_| drop(fs::remove_file(&new)));
-        written.with_context(|| format!("cannot write {}", path.display()))
+        write().with_context(|| format!("cannot write {}", path.display()))
     }
 
     fn remove(&self, file: File) -> Result<()> {

@@ -138,18 +138,6 @@ impl Client {
     }
 }
 
-/// Decodes the `%XX` in a part of a URL.
-pub fn unescaped(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let first = parts.next().unwrap_or_default().as_bytes().to_vec();
-    parts.fold(first, |bytes, part| {
-        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => [&bytes, &[byte][..], &part.as_bytes()[2..]].concat(),
-            None => [&bytes, &b"%"[..], part.as_bytes()].concat(),
-        }
-    })
-}
-
 impl Reply {
     /// The value of a header.
     pub fn header(&self, name: &str) -> Option<&str> {

@@ -3,8 +3,7 @@
 //! Invariant: neither its errors nor the name of a location hold a secret.
 
 use anyhow::{Context, Result, bail, ensure};
-
-use super::http::unescaped;
+use percent_encoding::percent_decode_str;
 
 /// A location. It has no `Debug`, which would print its login.
 pub enum Location<'a> {
@@ -49,8 +48,11 @@ impl<'a> Bucket<'a> {
         let has_keys = host.contains('@') || path.contains('@') && host.contains(':');
         ensure!(!has_keys, "the keys of S3 belong in the environment, not in its URL");
         // restic decodes only the form with a scheme.
-        let path =
-            if url.contains("://") { String::from_utf8(unescaped(path))? } else { path.into() };
+        let path = if url.contains("://") {
+            percent_decode_str(path).decode_utf8()?.into_owned()
+        } else {
+            path.into()
+        };
         let mut parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
         let name = parts.next().context("s3: needs a bucket")?.into();
         let prefix = parts.map(|part| format!("{part}/")).collect();

@@ -5,10 +5,11 @@ use std::ops::Range;
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use ureq::http::Method;
 
-use super::http::{Client, Reply, Request, range_header, unescaped};
+use super::http::{Client, Reply, Request, range_header};
 use super::{Access, Backend, File, Kind};
 use crate::id::Id;
 
@@ -36,7 +37,8 @@ impl Rest {
             user.map(|user| format!("{user}:{}", password.unwrap_or_default()).into_bytes());
         let authorization = login
             .map(|login| {
-                unescaped(&if login.contains(':') { login.into() } else { format!("{login}:") })
+                let login = if login.contains(':') { login.into() } else { format!("{login}:") };
+                Vec::from_iter(percent_decode_str(&login))
             })
             .or(named)
             .map(|login| format!("Basic {}", STANDARD.encode(login)));

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::hmac;
 use ureq::http::Method;
 
@@ -16,6 +17,9 @@ use super::{Access, Backend, File, Kind};
 use crate::id::Id;
 
 const DEFAULT_REGION: &str = "us-east-1";
+/// The bytes that a signature needs escaped, in a value and in a path.
+const VALUE: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PATH: &AsciiSet = &VALUE.remove(b'/');
 
 pub(super) struct S3 {
     scheme: String,
@@ -63,15 +67,6 @@ pub fn page(xml: &[u8]) -> Result<Page> {
     let next =
         is_truncated.then(|| text(root, "NextContinuationToken").context("it has no continuation"));
     Ok(Page { files, next: next.transpose()? })
-}
-
-fn escaped(text: &str, kept: &str) -> String {
-    let is_plain = |byte: u8| {
-        byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || kept.as_bytes().contains(&byte)
-    };
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
-        .collect()
 }
 
 impl Signer {
@@ -160,7 +155,8 @@ impl S3 {
         body: &[u8],
     ) -> Result<Reply> {
         let object = file.map(|file| format!("/{}{}", self.prefix, file.path()));
-        let path = escaped(&format!("/{}{}", self.bucket, object.unwrap_or_default()), "/");
+        let path = format!("/{}{}", self.bucket, object.unwrap_or_default());
+        let path = utf8_percent_encode(&path, PATH);
         let payload = match file {
             Some(File::Of(_, id)) if method == Method::PUT => id,
             _ => Id::of(body),
@@ -197,7 +193,7 @@ impl Backend for S3 {
             region => format!(
                 "<CreateBucketConfiguration><LocationConstraint>{}</LocationConstraint>\
                  </CreateBucketConfiguration>",
-                escaped(region, "")
+                utf8_percent_encode(region, VALUE)
             ),
         };
         let reply = self.send(Method::PUT, None, "", None, body.as_bytes())?;
@@ -223,7 +219,8 @@ impl Backend for S3 {
     }
 
     fn list(&self, kind: Kind) -> Result<Vec<(Id, u64)>> {
-        let prefix = escaped(&format!("{}{}/", self.prefix, kind.directory()), "");
+        let prefix = format!("{}{}/", self.prefix, kind.directory());
+        let prefix = utf8_percent_encode(&prefix, VALUE);
         let (mut all, mut from) = (Vec::new(), String::new());
         loop {
             let query = format!("{from}list-type=2&prefix={prefix}");
@@ -238,7 +235,7 @@ impl Backend for S3 {
             let Some(token) = next else { return Ok(all) };
             let before = std::mem::replace(
                 &mut from,
-                format!("continuation-token={}&", escaped(&token, "")),
+                format!("continuation-token={}&", utf8_percent_encode(&token, VALUE)),
             );
             ensure!(before != from, "the server's listing does not end");
         }

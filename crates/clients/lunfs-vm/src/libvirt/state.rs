@@ -6,18 +6,16 @@
 //! Invariant: state is copied to a new file, and its original stays.
 
 use std::fs;
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown, lchown,
-};
+use std::io::ErrorKind;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_client::disk::unique;
 use lunfs_client::failure::{if_found, refuse, require};
 use lunfs_paths::{resolve, series};
+use lunfs_sys::replace::Draft;
 use lunfs_terminal::out::errln;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::copy::StatePaths;
 use super::domain::{Domain, define};
@@ -46,27 +44,17 @@ pub fn give_to_swtpm(path: &Path) -> Result<()> {
 
 /// Creates a file with this owner, unless one has its name. Returns whether it has done so.
 fn create(path: &Path, bytes: &[u8], owner: Option<u32>) -> Result<bool> {
-    let new = path.with_added_extension("new");
     let write = || {
-        // The directory may belong to a user, who may have put a link there.
-        drop(fs::remove_file(&new));
-        let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        fchown(&file, owner, None)?;
-        // Before it has its name, which a crash in between would give to a part of it.
-        file.sync_all()?;
-        match renameat_with(CWD, &new, CWD, path, RenameFlags::NOREPLACE) {
-            Err(errno) if errno.kind() == ErrorKind::AlreadyExists => {
-                return fs::remove_file(&new).map(|()| false);
-            }
-            renamed => renamed?,
+        let draft = Draft::of(path, bytes, 0o600)?;
+        fchown(draft.file(), owner, None)?;
+        // Durable before a definition names it: after a crash in between, libvirt would make new
+        // state.
+        match draft.create() {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            created => created.map(|_| true),
         }
-        // Before a definition names it: after a crash in between, libvirt would make new state.
-        fs::File::open(path.with_file_name(""))?.sync_all().map(|()| true)
     };
-    write()
-        .inspect_err(|_| drop(fs::remove_file(&new)))
-        .with_context(|| format!("cannot create {}", path.display()))
+    write().with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// The state of a TPM as swtpm has it in a file, from that or from its directory.

@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::read;
 use lunfs_rules::advice;
+use lunfs_sys::replace::{Draft, Outlives};
 
 use super::config::Config;
 use super::{config_path, files, guests};
@@ -95,15 +96,9 @@ pub(super) fn install(vmid: u32, definition: &str) -> Result<()> {
 }
 
 fn replace(path: &str, definition: &str) -> Result<()> {
-    let temporary = format!("{path}.new");
-    let replace = || {
-        let mut file = fs::File::create(&temporary)?;
-        file.write_all(definition.as_bytes())?;
-        // Before the rename: a crash in between must not leave a short file under the name.
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    replace().with_context(|| format!("cannot write {path}"))
+    let draft = Draft::of(path.as_ref(), definition.as_bytes(), 0o640);
+    let written = draft.and_then(|draft| draft.replace(Outlives::Boot));
+    written.map(drop).with_context(|| format!("cannot write {path}"))
 }
 
 /// The commands that give up an unfinished VM, for people.

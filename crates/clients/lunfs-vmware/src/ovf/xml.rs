@@ -22,6 +22,10 @@ pub fn decode(bytes: &[u8]) -> Result<String> {
 }
 
 pub fn parse(text: &str) -> Result<Document<'_>> {
+    ensure!(
+        !text.contains('\0'),
+        "it is not text, or in UTF-16 without a mark; convert it to UTF-8"
+    );
     check_nesting(text)?;
     let options = ParsingOptions { nodes_limit: XML_NODES_MAX, ..ParsingOptions::default() };
     Document::parse_with_options(text.trim_start(), options)

@@ -1,11 +1,12 @@
 //! A set of numbers, such as blocks or offsets.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The ends of ranges that are neither empty nor adjacent, by their starts.
+use rangemap::RangeSet;
+
+/// Unlike the set within, it accepts empty ranges, which damaged metadata may give.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ranges(BTreeMap<u64, u64>);
+pub(super) struct Ranges(RangeSet<u64>);
 
 impl Ranges {
     pub fn is_empty(&self) -> bool {
@@ -13,7 +14,7 @@ impl Ranges {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().map(|(start, end)| *start..*end)
+        self.0.iter().cloned()
     }
 
     /// How many numbers it has.
@@ -23,9 +24,11 @@ impl Ranges {
 
     /// Its parts within `range`.
     pub fn within(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<'_> {
-        let (from, to) = (range.start, range.end.max(range.start));
-        let near = self.0.range(..from).next_back().into_iter().chain(self.0.range(from..to));
-        near.map(move |(start, end)| from.max(*start)..to.min(*end)).filter(|part| !part.is_empty())
+        let Range { start, end } = *range;
+        let parts = self.0.overlapping(start..end);
+        parts
+            .map(move |part| start.max(part.start)..end.min(part.end))
+            .filter(|part| !part.is_empty())
     }
 
     pub fn overlaps(&self, range: &Range<u64>) -> bool {
@@ -37,24 +40,14 @@ impl Ranges {
     }
 
     pub fn insert(&mut self, range: Range<u64>) {
-        if range.is_empty() {
-            return;
+        if !range.is_empty() {
+            self.0.insert(range);
         }
-        self.remove(&range);
-        let end = self.0.remove(&range.end).unwrap_or(range.end);
-        let before =
-            self.0.range(..range.start).next_back().filter(|(_, end)| **end == range.start);
-        self.0.insert(before.map_or(range.start, |(start, _)| *start), end);
     }
 
     pub fn remove(&mut self, range: &Range<u64>) {
-        while !range.is_empty()
-            && let Some((&start, &end)) = self.0.range(..range.end).next_back()
-            && end > range.start
-        {
-            self.0.remove(&start);
-            let rest = [(start, range.start), (range.end, end)];
-            self.0.extend(rest.into_iter().filter(|(start, end)| start < end));
+        if !range.is_empty() {
+            self.0.remove(range.clone());
         }
     }
 

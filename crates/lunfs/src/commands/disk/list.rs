@@ -13,6 +13,7 @@ use lunfs_disks::list::{self, Listing};
 use lunfs_sys::text::encode;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 use super::Disks;
 use crate::commands::snapshot;
@@ -131,21 +132,16 @@ pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
     } else if *space {
         print_space(&disks);
     } else {
-        outln!(
-            "{:>10}  {:>10}  {:>13}  {:>10}  {:>9}  {:12}  disk",
-            "size",
-            "allocated",
-            "for snapshots",
-            "shared",
-            "snapshots",
-            "writer"
-        );
-        disks.iter().for_each(print);
+        let titles =
+            [">size", ">allocated", ">for snapshots", ">shared", ">snapshots", "writer", "disk"];
+        let mut table = Table::new(&titles);
+        disks.iter().for_each(|disk| add_row(&mut table, disk));
+        table.print();
     }
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
+fn add_row(table: &mut Table, ListedDisk { path, error, usage, .. }: &ListedDisk) {
     let Some(usage) = usage else {
         errln!("{path}: {}", or_dash(error.as_ref()));
         return;
@@ -162,9 +158,7 @@ fn print(ListedDisk { path, error, usage, .. }: &ListedDisk) {
         _ if usage.needed_by.is_some() => "(source)".into(),
         _ => by,
     };
-    outln!(
-        "{size:>10}  {allocated:>10}  {kept:>13}  {shared:>10}  {snapshots:>9}  {by:12}  {path}"
-    );
+    table.add(&[&size, &allocated, &kept, &shared, &snapshots, &by, path]);
 }
 
 fn writer(writer: Option<&String>, is_shared: bool) -> String {
@@ -184,16 +178,9 @@ fn thickness(is_thick: bool, size: u64, allocated: u64) -> &'static str {
 }
 
 fn print_space(disks: &[ListedDisk]) {
-    let row =
-        |[size, reads, used, allocated, kept, freeing]: [String; 6], thick: &str, name: &str| {
-            let own = format!("{size:>10}  {reads:>10}  {used:>10}  {allocated:>10}");
-            outln!("{own}  {kept:>13}  {freeing:>10}  {thick:5}  {name}");
-        };
-    row(
-        ["size", "reads", "used", "allocated", "for snapshots", "freeing"].map(Into::into),
-        "thick",
-        "disk",
-    );
+    let titles =
+        [">size", ">reads", ">used", ">allocated", ">for snapshots", ">freeing", "thick", "disk"];
+    let mut table = Table::new(&titles);
     let mut provisioned: u64 = 0;
     for ListedDisk { path, error, usage, .. } in disks {
         let Some(DiskUsage { size, allocated, kept, referenced, freeing, thick, .. }) = *usage
@@ -204,8 +191,11 @@ fn print_space(disks: &[ListedDisk]) {
         let figures =
             [Some(size), referenced, used(allocated, kept), Some(allocated), kept, freeing];
         let thick = thickness(thick, size, allocated);
-        row(figures.map(|bytes| or_dash(bytes.map(Size))), thick, path);
         provisioned = provisioned.saturating_add(size);
+        let [size, reads, used, allocated, kept, freeing] =
+            figures.map(|bytes| or_dash(bytes.map(Size)));
+        table.add(&[&size, &reads, &used, &allocated, &kept, &freeing, &thick, path]);
     }
-    outln!("{:>10}  provisioned", Size(provisioned).to_string());
+    table.print();
+    outln!("{} provisioned", Size(provisioned));
 }

@@ -4,9 +4,11 @@
 //! exports that exist.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -293,19 +295,19 @@ fn unreadable(path: &Path, error: std::io::Error) -> Option<Entry> {
 
 fn entries_of(path: &Path) -> Vec<Entry> {
     let shown = path.display();
-    let lines = match fs::read(path) {
-        Ok(bytes) => words::lines(&bytes),
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
         Err(error) => return unreadable(path, error).into_iter().collect(),
     };
-    let entry = |(number, line): (u64, &String)| {
-        let words = line.split_whitespace().map(String::from).collect();
+    let entry = |(number, line): (u64, &[u8])| {
+        let words = encode(OsStr::from_bytes(line)).split_whitespace().map(String::from).collect();
         Some(Entry { place: format!("{shown}:{number}"), words, export: parse(line).transpose()? })
     };
-    (1..).zip(&lines).filter_map(entry).collect()
+    (1..).zip(words::lines(&bytes)).filter_map(entry).collect()
 }
 
 /// `None` for a line without words.
-fn parse(line: &str) -> Result<Option<Single>> {
+fn parse(line: &[u8]) -> Result<Option<Single>> {
     let words = words::split(line)?;
     if words.is_empty() {
         return Ok(None);
@@ -347,7 +349,7 @@ mod tests {
             ("nbd /a --socket /b --mode 4755", "octal"),
             ("all", "all"),
         ] {
-            let message = parse(line).err().expect(line).to_string();
+            let message = parse(line.as_bytes()).err().expect(line).to_string();
             assert!(message.contains(reason) && !message.contains('\n'), "{line}: {message}");
         }
     }

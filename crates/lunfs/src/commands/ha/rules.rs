@@ -10,7 +10,8 @@ use lunfs_ha::site::Site;
 use lunfs_ha::view;
 use lunfs_rules::ha::rules::{Demand, Rule};
 use lunfs_rules::ha::view::View;
-use lunfs_terminal::out::{self, outln};
+use lunfs_terminal::out::{self};
+use lunfs_terminal::table::Table;
 
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]
@@ -111,13 +112,14 @@ pub fn run(sites: &[Site], action: &Action) -> Result<()> {
         out::json(Output { rules });
         return Ok(());
     }
-    outln!("{:24} {:6} {:7} demand", "rule", "state", "mode");
+    let mut table = Table::new(&["rule", "state", "mode", "demand"]);
     for Row { name, kind, workloads, hosts, is_soft, is_broken } in rules {
         let state = if is_broken { "broken" } else { "holds" };
         let mode = if is_soft { "soft" } else { "strict" };
         let demand = format!("{} {kind} {}", workloads.join(", "), hosts.join(", "));
-        outln!("{name:24} {state:6} {mode:7} {}", demand.trim_end());
+        table.add(&[&name, &state, &mode, &demand]);
     }
+    table.print();
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use lunfs_ha::admin::scope;
 use lunfs_ha::site::Site;
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 /// Prints the state. The exit code is that of `lunfs status`.
 pub fn run(sites: &[Site], is_json: bool) -> Result<ExitCode> {
@@ -25,33 +26,18 @@ fn size(bytes: u64) -> String {
 }
 
 fn print(Summary { workloads, machines, problems }: &Summary) {
-    outln!(
-        "{:24} {:8} {:9} {:16} {:>8} {:>10}",
-        "workload",
-        "kind",
-        "state",
-        "host",
-        "priority",
-        "memory"
-    );
+    let mut table = Table::new(&["workload", "kind", "state", "host", ">priority", ">memory"]);
     for Workload { name, kind, state, host, priority, memory, .. } in workloads {
-        let (host, memory) = (or_dash(host.as_ref()), size(*memory));
-        outln!("{name:24} {kind:8} {state:9} {host:16} {priority:>8} {memory:>10}");
+        table.add(&[name, kind, state, &or_dash(host.as_ref()), priority, &size(*memory)]);
     }
+    table.print();
     outln!("");
-    outln!(
-        "{:24} {:9} {:>9} {:>10} {:>10} {:>8}",
-        "host",
-        "state",
-        "workloads",
-        "memory",
-        "free",
-        "pressure"
-    );
+    let mut table = Table::new(&["host", "state", ">workloads", ">memory", ">free", ">pressure"]);
     for Machine { host, state, memory, free, pressure, workloads } in machines {
-        let (memory, free) = (size(*memory), size(*free));
-        outln!("{host:24} {state:9} {workloads:>9} {memory:>10} {free:>10} {pressure:>6} %");
+        let pressure = format!("{pressure} %");
+        table.add(&[host, state, workloads, &size(*memory), &size(*free), &pressure]);
     }
+    table.print();
     if !problems.is_empty() {
         outln!("");
     }

@@ -10,6 +10,7 @@ use lunfs_import::files;
 use lunfs_mover::job::Pace;
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 record! {
     /// The output of `--files --json`.
@@ -62,10 +63,11 @@ pub fn list(sources: &Sources, json: bool) -> Result<()> {
         out::json(Files { files });
         return Ok(());
     }
-    outln!("{:>10}  {:>10}  file", "size", "data");
+    let mut table = Table::new(&[">size", ">data", "file"]);
     for Listed { path, size, data, .. } in &files {
-        outln!("{:>10}  {:>10}  {path}", or_dash(size.map(Size)), or_dash(data.map(Size)));
+        table.add(&[&or_dash(size.map(Size)), &or_dash(data.map(Size)), path]);
     }
+    table.print();
     files.iter().filter_map(|file| file.obstacle.as_ref()).for_each(|why| errln!("{why}"));
     Ok(())
 }

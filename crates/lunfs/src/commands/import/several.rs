@@ -17,6 +17,7 @@ use lunfs_import::vm::space::{self, Estimate};
 use lunfs_import::vm::{Earlier, VmImport};
 use lunfs_terminal::out::{self, errln, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 use super::UNFINISHED;
 use super::report::Imported;
@@ -163,12 +164,13 @@ impl Results {
         }
         self.skipped.iter().for_each(|why| errln!("skipped: {why}"));
         outln!("");
-        outln!("{:10}{:>9}  {:>10}  {:>10}  VM", "state", "ID", "needed", "read");
+        let mut table = Table::new(&["state", ">ID", ">needed", ">read", "VM"]);
         for Row { name, state, needed, result, .. } in &self.vms {
             let id = or_dash(result.as_ref().and_then(|result| result.vmid));
             let read = or_dash(result.as_ref().map(|result| Size(result.transferred)));
-            outln!("{state:10}{id:>9}  {:>10}  {read:>10}  {name}", Size(*needed).to_string());
+            table.add(&[state, &id, &Size(*needed), &read, name]);
         }
+        table.print();
         let verdict = if is_short { ": it may not fit" } else { "" };
         outln!("up to {} needed, {} available{verdict}", Size(self.needed), Size(self.available));
         let results = self.vms.iter().flat_map(|row| &row.result);

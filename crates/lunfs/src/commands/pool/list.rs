@@ -13,6 +13,7 @@ use lunfs_pool::record::Record;
 use lunfs_pool::{Member, Pool};
 use lunfs_terminal::out::{self, or_dash, outln};
 use lunfs_terminal::size::Size;
+use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -135,24 +136,28 @@ fn row_of(member: &Member) -> MemberRow {
 }
 
 fn print_pool(pool: &PoolRow) {
-    let line = |[state, size, available, latency, requests, data, member]: [&str; 7]| {
-        outln!(
-            "  {state:11} {size:>10} {available:>10} {latency:>9} {requests:>7} {data:>10}  \
-             {member}"
-        );
-    };
     outln!("/@{}{}", pool.name, if pool.split { " is split; see docs/pools.md" } else { "" });
-    line(["state", "size", "available", "latency", "IOPS", "per second", "member"]);
+    let titles = ["state", ">size", ">available", ">latency", ">IOPS", ">per second", "member"];
+    let mut table = Table::new(&titles);
     for row in &pool.members {
         let [size, available, data] =
             [row.total, row.available, row.throughput].map(|bytes| or_dash(bytes.map(Size)));
         let latency = or_dash(row.latency_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0)));
         let why = row.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         let member = format!("{}{why}", row.mountpoint);
-        line([&row.state, &size, &available, &latency, &or_dash(row.requests), &data, &member]);
+        table.add(&[
+            &row.state,
+            &size,
+            &available,
+            &latency,
+            &or_dash(row.requests),
+            &data,
+            &member,
+        ]);
     }
     let is_reused = |point: &String| pool.members.iter().any(|row| row.mountpoint == *point);
     for point in pool.former.iter().filter(|point| !is_reused(point)) {
-        line(["removed", "-", "-", "-", "-", "-", point]);
+        table.add(&[&"removed", &"-", &"-", &"-", &"-", &"-", point]);
     }
+    table.lines().iter().for_each(|line| outln!("  {line}"));
 }
