@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use lunfs_terminal::out::errln;
+use lunfs_client::terminal::out::errln;
 
 use crate::commands::{mount, unmount};
 use crate::systemd;

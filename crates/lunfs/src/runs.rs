@@ -9,7 +9,7 @@ use lunfs_api::record;
 use lunfs_api::record::Record;
 use lunfs_api::reply::{Page, Run};
 use lunfs_client::failure::refuse;
-use lunfs_terminal::out::{self, outln};
+use lunfs_client::terminal::out::{self, outln};
 use serde::Serialize;
 
 record! {

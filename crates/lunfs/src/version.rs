@@ -4,7 +4,7 @@ use anyhow::Result;
 use lunfs_api::record;
 use lunfs_api::reply::MountState;
 use lunfs_client::failure::require;
-use lunfs_terminal::out::outln;
+use lunfs_client::terminal::out::outln;
 
 /// The version of the release.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

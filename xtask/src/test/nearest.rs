@@ -213,10 +213,10 @@ mod tests {
     #[test]
     fn pools_the_mover_and_vmfs_select_their_tests_on_mounts() {
         for (path, module) in [
-            ("crates/clients/lunfs-pool/src/plain.rs", "pools"),
-            ("crates/clients/lunfs-pool/src/survey.rs", "pools"),
-            ("crates/clients/lunfs-mover/src/relocate/link.rs", "live_moves"),
-            ("crates/clients/lunfs-vmfs/src/map.rs", "vmfs"),
+            ("crates/clients/disks/lunfs-disks/src/plain.rs", "pools"),
+            ("crates/clients/disks/lunfs-paths/src/pool/survey.rs", "pools"),
+            ("crates/clients/disks/lunfs-mover/src/relocate/link.rs", "live_moves"),
+            ("crates/clients/formats/lunfs-vmfs/src/map.rs", "vmfs"),
         ] {
             let wanted = format!("(package(=lunfs) & kind(test) & test(/^{module}::/))");
             assert!(Plan::of([path]).filter().contains(&wanted), "{path}");

@@ -4,15 +4,24 @@ use super::{File, Finding};
 
 /// For the packages below each directory, the directories of those that they may depend on. So no
 /// client depends on the daemon, and an edit of the core rebuilds none of them.
-const SIDES: [(&str, &[&str]); 4] = [
+const SIDES: [(&str, &[&str]); 8] = [
     (SHARED, &[SHARED]),
     (DAEMON, &[SHARED, DAEMON]),
-    (CLIENTS, &[SHARED, CLIENTS]),
+    (FORMATS, &[SHARED, FORMATS]),
+    (CLIENT, &[SHARED]),
+    (DISKS, &[SHARED, CLIENT, DISKS]),
+    (VM, &[SHARED, FORMATS, CLIENT, DISKS, VM]),
+    (SERVICES, &[SHARED, CLIENTS]),
     ("crates/lunfs/", &[SHARED, DAEMON, CLIENTS]),
 ];
 const SHARED: &str = "crates/shared/";
 const DAEMON: &str = "crates/daemon/";
 const CLIENTS: &str = "crates/clients/";
+const FORMATS: &str = "crates/clients/formats/";
+const CLIENT: &str = "crates/clients/client/";
+const DISKS: &str = "crates/clients/disks/";
+const VM: &str = "crates/clients/vm/";
+const SERVICES: &str = "crates/clients/services/";
 
 /// The packages that may depend only on these, mostly because they must stay free of the kernel.
 const NARROWER: &[(&str, &[&str])] = &[
@@ -113,11 +122,13 @@ mod tests {
 
     #[test]
     fn neither_side_of_the_control_socket_depends_on_the_other() {
-        let others = ["shared/lunfs-sys", "daemon/lunfs-host", "clients/lunfs-client"];
+        let others = ["shared/lunfs-sys", "daemon/lunfs-host", "clients/client/lunfs-client"];
         for (dir, used, is_allowed) in [
-            ("clients/lunfs-ha", "lunfs-client", true),
-            ("clients/lunfs-ha", "lunfs-sys", true),
-            ("clients/lunfs-ha", "lunfs-host", false),
+            ("clients/services/lunfs-ha", "lunfs-client", true),
+            ("clients/services/lunfs-ha", "lunfs-sys", true),
+            ("clients/services/lunfs-ha", "lunfs-host", false),
+            ("clients/formats/lunfs-new", "lunfs-client", false),
+            ("clients/lunfs-in-no-group", "lunfs-sys", false),
             ("daemon/lunfs-new", "lunfs-client", false),
             ("shared/lunfs-new", "lunfs-host", false),
             ("daemon/lunfs-core", "lunfs-sys", false),
@@ -134,7 +145,8 @@ mod tests {
     #[test]
     fn each_package_is_in_the_list() {
         let list = File { path: LIST.into(), text: "| `lunfs-ha` | HA |".into() };
-        let files = [list, manifest("clients/lunfs-ha", &[]), manifest("clients/lunfs-new", &[])];
+        let files =
+            [list, manifest("clients/services/lunfs-ha", &[]), manifest("clients/lunfs-new", &[])];
         let found = Vec::from_iter(check(&files).into_iter().map(|finding| finding.path));
         assert_eq!(found, ["crates/clients/lunfs-new/Cargo.toml"]);
     }

@@ -9,17 +9,18 @@ const ARCHITECTURE: &str = "docs/reference/architecture.md";
 /// The modules of each layer, lowest first.
 type Layers = &'static [&'static [&'static str]];
 
-const CRATES: [(&str, Layers); 11] = [
+const CRATES: [(&str, Layers); 12] = [
     ("crates/daemon/lunfs-core/src/", CORE),
     ("crates/daemon/lunfs-host/src/", HOST),
-    ("crates/clients/lunfs-client/src/", CLIENT),
-    ("crates/clients/lunfs-import/src/", IMPORT),
-    ("crates/clients/lunfs-vm/src/", VM),
-    ("crates/clients/lunfs-ha/src/", HA),
-    ("crates/clients/lunfs-mover/src/", MOVER),
-    ("crates/clients/lunfs-restic/src/", RESTIC),
-    ("crates/clients/lunfs-cli/src/", CLI),
-    ("crates/clients/lunfs-backup/src/", BACKUP),
+    ("crates/clients/client/lunfs-client/src/", CLIENT),
+    ("crates/clients/services/lunfs-import/src/", IMPORT),
+    ("crates/clients/vm/lunfs-vm/src/", VM),
+    ("crates/clients/services/lunfs-ha/src/", HA),
+    ("crates/clients/disks/lunfs-mover/src/", MOVER),
+    ("crates/clients/formats/lunfs-restic/src/", RESTIC),
+    ("crates/clients/services/lunfs-cli/src/", CLI),
+    ("crates/clients/services/lunfs-operations/src/", OPERATIONS),
+    ("crates/clients/services/lunfs-backup/src/", BACKUP),
     ("crates/lunfs/src/", PROGRAM),
 ];
 
@@ -65,6 +66,7 @@ const HOST: Layers = &[
 ];
 
 const CLIENT: Layers = &[
+    &["terminal"],
     &["control", "failure"],
     &["local_files", "process", "accounts"],
     &["fstab"],
@@ -116,23 +118,37 @@ const RESTIC: Layers = &[
     &["lib"],
 ];
 
-const CLI: Layers =
-    &[&["name", "help"], &["waiting", "consent"], &["transfer", "program"], &["backup"], &["lib"]];
+const CLI: Layers = &[
+    &["name", "help", "selection", "vm_output"],
+    &["waiting", "consent"],
+    &["transfer", "program"],
+    &["backup", "replicate"],
+    &["vm"],
+    &["lib"],
+];
+
+const OPERATIONS: Layers = &[
+    &["daemons", "paths", "stored"],
+    &["vm_files"],
+    &["source"],
+    &["subjects"],
+    &["placement", "new_vm"],
+    &["saved_vm", "power"],
+    &["replicate"],
+    &["vm"],
+    &["lib"],
+];
 
 const BACKUP: Layers = &[
-    &["daemons", "env_file", "manifest", "paths"],
-    &["variables", "vm_files"],
-    &["source"],
-    &["spellings", "subjects"],
-    &["chunks", "catalogue", "placement"],
+    &["env_file", "manifest"],
+    &["variables", "spellings", "restored_vm"],
+    &["chunks", "catalogue"],
     &["monitor"],
     &["settings"],
-    &["new_vm", "saved_vm", "power"],
     &["pin", "damage"],
     &["watch"],
     &["retention"],
-    &["create", "restore", "inspect", "supply", "archive", "mend", "replicate"],
-    &["vm"],
+    &["create", "restore", "inspect", "supply", "archive", "mend"],
     &["lib"],
 ];
 

@@ -19,34 +19,33 @@ const RULES: [Rule; 4] = [
         words: &["virsh", "\"qm", "`qm ", " qm ", "/etc/pve", "/etc/libvirt", "/run/libvirt"],
         within: &["crates/"],
         // The advice of the pure rules cannot ask a client.
-        owners: &["crates/clients/lunfs-vm/", "crates/shared/lunfs-rules/src/ha/health.rs"],
+        owners: &["crates/clients/vm/lunfs-vm/", "crates/shared/lunfs-rules/src/ha/health.rs"],
         cure: "ask lunfs-vm",
     },
     Rule {
         words: &["<domain", "roxmltree"],
         within: &["crates/"],
         owners: &[
-            "crates/clients/lunfs-vm/",
-            "crates/clients/lunfs-vmware/src/ovf",
-            "crates/clients/lunfs-restic/",
+            "crates/clients/vm/lunfs-vm/",
+            "crates/clients/formats/lunfs-vmware/src/ovf",
+            "crates/clients/formats/lunfs-restic/",
         ],
         cure: "only lunfs-vm reads and writes the XML of a domain",
     },
     Rule {
         words: &["containing_mount"],
         within: &["crates/clients/"],
-        owners: &[
-            "crates/clients/lunfs-client/",
-            "crates/clients/lunfs-pool/",
-            "crates/clients/lunfs-paths/",
-        ],
+        owners: &["crates/clients/client/lunfs-client/", "crates/clients/disks/lunfs-paths/"],
         cure: "use `lunfs_paths::resolve`",
     },
     Rule {
         words: &["NotADirectory"],
         within: &["crates/clients/", "crates/lunfs/"],
         // lunfs-image reads devices, and depends on no client.
-        owners: &["crates/clients/lunfs-client/src/failure.rs", "crates/clients/lunfs-image/"],
+        owners: &[
+            "crates/clients/client/lunfs-client/src/failure.rs",
+            "crates/clients/formats/lunfs-image/",
+        ],
         cure: "use `lunfs_client::failure::is_absent`",
     },
 ];
@@ -77,12 +76,12 @@ mod tests {
     #[test]
     fn only_the_code_of_its_owner_knows_a_manager() {
         for (package, text, is_allowed) in [
-            ("lunfs-ha", "run(\"virsh\");", false),
-            ("lunfs-backup", "read(\"/etc/pve/x\");", false),
-            ("lunfs-import", "use roxmltree::Node;", false),
-            ("lunfs-vm", "run(\"virsh\");", true),
-            ("lunfs-ha", "// As after `virsh domrename`.", true),
-            ("lunfs-ha", "#[cfg(test)]\nconst XML: &str = \"<domain/>\";", true),
+            ("services/lunfs-ha", "run(\"virsh\");", false),
+            ("services/lunfs-backup", "read(\"/etc/pve/x\");", false),
+            ("services/lunfs-import", "use roxmltree::Node;", false),
+            ("vm/lunfs-vm", "run(\"virsh\");", true),
+            ("services/lunfs-ha", "// As after `virsh domrename`.", true),
+            ("services/lunfs-ha", "#[cfg(test)]\nconst XML: &str = \"<domain/>\";", true),
         ] {
             let path = format!("crates/clients/{package}/src/lib.rs");
             assert_eq!(check(&[File { path, text: text.into() }]).is_empty(), is_allowed, "{text}");

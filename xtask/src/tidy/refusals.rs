@@ -4,7 +4,7 @@ use super::{File, Finding};
 
 const MACROS: [&str; 3] = ["anyhow!(", "bail!(", "ensure!("];
 /// These crates lie below `lunfs-client`, and know no daemon.
-const BELOW: [&str; 5] = ["image", "restic", "terminal", "vmfs", "vmware"];
+const BELOW: &str = "crates/clients/formats/";
 
 /// Finds errors that are made from text alone.
 pub fn check(files: &[File]) -> Vec<Finding> {
@@ -16,11 +16,9 @@ pub fn check(files: &[File]) -> Vec<Finding> {
 }
 
 fn is_client(file: &File) -> bool {
-    let is_of_crate = match file.path.strip_prefix("crates/clients/lunfs-") {
-        Some(rest) => !BELOW.contains(&rest.split('/').next().unwrap_or_default()),
-        None => file.path.starts_with("crates/lunfs/"),
-    };
-    is_of_crate && file.is_rust() && !file.path.contains("tests")
+    let is_of_client = file.path.starts_with("crates/clients/") && !file.path.starts_with(BELOW);
+    let is_of_program = file.path.starts_with("crates/lunfs/");
+    (is_of_client || is_of_program) && file.is_rust() && !file.path.contains("tests")
 }
 
 fn lines_without_kind(file: &File) -> impl Iterator<Item = usize> {
@@ -35,10 +33,10 @@ mod tests {
     #[test]
     fn only_the_shipped_code_of_a_client_needs_kinds() {
         for (path, text, count) in [
-            ("crates/clients/lunfs-pool/src/a.rs", "bail!(\"no\");", 1),
+            ("crates/clients/disks/lunfs-paths/src/a.rs", "bail!(\"no\");", 1),
             ("crates/lunfs/src/a.rs", "anyhow::ensure!(a, \"no\");", 1),
             ("crates/lunfs/src/a.rs", "mod tests {\nbail!(\"no\");", 0),
-            ("crates/clients/lunfs-image/src/a.rs", "bail!(\"no\");", 0),
+            ("crates/clients/formats/lunfs-image/src/a.rs", "bail!(\"no\");", 0),
         ] {
             let file = File { path: path.into(), text: text.into() };
             assert_eq!(check(&[file]).len(), count, "{path}: {text}");

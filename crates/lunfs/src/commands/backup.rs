@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_cli::backup::{Archive, Common, Replicate};
+use lunfs_cli::backup::{Archive, Common};
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location::shown;
 
@@ -22,16 +22,6 @@ pub struct Options {
     _archive: Archive,
     #[command(flatten)]
     _common: Common,
-}
-
-/// The arguments of `lunfs replicate`.
-#[derive(Args)]
-pub struct Replication {
-    #[command(flatten)]
-    _replicate: Replicate,
-    /// Print JSON
-    #[arg(long = "json")]
-    _json: bool,
 }
 
 /// Replaces this process by `lunfs-backup`, with the same arguments.

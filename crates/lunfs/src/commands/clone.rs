@@ -9,8 +9,8 @@ use lunfs_api::request;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::failure::refuse;
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

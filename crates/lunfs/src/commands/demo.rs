@@ -17,7 +17,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::record;
 use lunfs_client::failure::{CouldNotRun, refuse};
-use lunfs_terminal::out::outln;
+use lunfs_client::terminal::out::outln;
 use sandbox::{Host, Sandbox};
 
 const SIZE: &str = "1G";
@@ -61,7 +61,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     rustix::stdio::dup2_stdout(std::io::stderr())?;
     let result = narrate(options)?;
     rustix::stdio::dup2_stdout(stdout)?;
-    lunfs_terminal::out::json(result);
+    lunfs_client::terminal::out::json(result);
     Ok(ExitCode::SUCCESS)
 }
 

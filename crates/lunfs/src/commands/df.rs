@@ -8,11 +8,11 @@ use clap::Args;
 use lunfs_api::reply::{Fullness, MountState, Overview};
 use lunfs_api::{record, request};
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, errln, or_dash};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
 use lunfs_format::BLOCK;
 use lunfs_paths::resolve::{self, Mounts};
-use lunfs_terminal::out::{self, errln, or_dash};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]

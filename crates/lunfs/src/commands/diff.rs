@@ -9,8 +9,8 @@ use lunfs_api::{record, request};
 use lunfs_cli::name::{DiskAt, SnapshotAt};
 use lunfs_client::failure::refuse;
 use lunfs_client::location;
+use lunfs_client::terminal::out::outln;
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::outln;
 
 use crate::runs::{Origin, RunList};
 

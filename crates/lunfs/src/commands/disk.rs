@@ -20,10 +20,10 @@ use lunfs_api::reply::ListedDisk;
 use lunfs_api::{record, request};
 use lunfs_client::failure::require;
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::size::{Change, Size};
 use lunfs_disks::resize::{self, Sizes, checked_size};
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::size::{Change, Size};
 
 pub use self::delete::{Delete, delete};
 pub use self::list::{List, list};

@@ -10,14 +10,14 @@ use lunfs_api::record;
 use lunfs_api::watchlist::{Routine, Subject};
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::location;
-use lunfs_expected::{Expectations, Limit};
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::table::Table;
+use lunfs_client::terminal::time::{self, duration};
+use lunfs_disks::expected::{Expectations, Limit};
 use lunfs_health::{ExpectedRow, Level};
 use lunfs_paths::{resolve, series};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::table::Table;
-use lunfs_terminal::time::{self, duration};
 
 use super::status;
 
@@ -163,7 +163,7 @@ impl Work {
             Kind::Backup => Routine::Backup,
             Kind::Replication => Routine::Replication,
             Kind::Replica => Routine::Replica,
-            Kind::Scrub => return lunfs_expected::scrub(),
+            Kind::Scrub => return lunfs_disks::expected::scrub(),
         };
         let name = match series::find(&self.name) {
             Ok((disk, _)) if kind == Routine::Replica => disk.shown(),

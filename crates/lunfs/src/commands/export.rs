@@ -17,13 +17,13 @@ use lunfs_api::reply::{self, NewExport};
 use lunfs_api::request::{self, Protocol};
 use lunfs_cli::name::DiskAt;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_client::{control, location};
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::run::export_names::create_directories;
 use lunfs_sys::text::encode;
 use lunfs_sys::timeout::with_timeout;
 use lunfs_sys::{FILE_EXPORTS, Mount, file_exports, locked};
-use lunfs_terminal::out::{self, errln, outln};
 
 use crate::commands::exports;
 

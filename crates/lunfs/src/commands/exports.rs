@@ -9,11 +9,11 @@ use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{record, request};
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, errln};
+use lunfs_client::terminal::table::Table;
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-use lunfs_terminal::out::{self, errln};
-use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]

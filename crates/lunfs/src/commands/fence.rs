@@ -9,10 +9,10 @@ use lunfs_api::reply::Fenced;
 use lunfs_api::{record, request};
 use lunfs_cli::name;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_client::{control, location};
 use lunfs_paths::resolve;
 use lunfs_sys::Mount;
-use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

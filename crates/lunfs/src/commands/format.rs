@@ -14,6 +14,8 @@ use lunfs_cli::name;
 use lunfs_client::failure::refuse;
 use lunfs_client::location::shown;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_core::env::{Env, Instant};
 use lunfs_core::{FormatOptions, exclude_hosts, exclude_hosts_without_fence, format_volume};
 use lunfs_format::{Geometry, Locking, POSITIONS, PlanError, Sizes, Superblock, Trust, Upgrade};
@@ -23,8 +25,6 @@ use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
 use lunfs_sys::device_name;
 use lunfs_sys::trusted_path::{PathHandle, Target};
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::size::Size;
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags, fstat, openat, stat, unlinkat};
 
 use crate::environment::offline_env;

@@ -18,13 +18,13 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::ha::{self, WorkloadState};
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_ha::admin::{ensure_no_proxmox, scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::table::{self, Definition};
 use lunfs_ha::{agent, view};
 use lunfs_rules::ha::records::Wanted;
 use lunfs_sys::mount_table::mounted_at;
-use lunfs_terminal::out::{self, errln, outln};
 
 use super::guard::{self, Volume};
 use crate::{logging, systemd};

@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
 use lunfs_client::failure::{refuse, require};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::table::Table;
+use lunfs_client::terminal::time;
 use lunfs_host::observe::hooks::{self, Directories, Hook, Notice, Origin};
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::table::Table;
-use lunfs_terminal::time;
 
 /// The default of `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(60);

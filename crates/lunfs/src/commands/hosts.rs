@@ -9,12 +9,12 @@ use clap::Args;
 use lunfs_api::reply::{Host, HostState, Overview, Reservation};
 use lunfs_api::{record, request};
 use lunfs_client::location::{self, Location};
+use lunfs_client::terminal::out::{self, or_dash, outln};
+use lunfs_client::terminal::table::Table;
 use lunfs_format::{DecodeError, Heartbeat, SlotNo};
 use lunfs_host::control::describe;
 use lunfs_host::{Presence, array, presences};
 use lunfs_paths::resolve;
-use lunfs_terminal::out::{self, or_dash, outln};
-use lunfs_terminal::table::Table;
 
 use crate::source::reader::{Reader, Slot};
 use crate::source::sharing;

@@ -15,6 +15,8 @@ use lunfs_api::reply::JobKind;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_image::given::Purpose;
 use lunfs_image::survey::Found;
 use lunfs_import::origins::Origins;
@@ -25,8 +27,6 @@ use lunfs_import::vm::{VmImport, convert, register};
 use lunfs_mover::job::Pace;
 use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::size::Size;
 use lunfs_vm::proxmox;
 use lunfs_vm::translate::{Devices, MapParser, Mapping};
 
@@ -59,7 +59,7 @@ pub struct Options {
     /// With --register: how libvirt attaches the disks [default: vhost-user-blk for each disk that
     /// loses nothing by it]
     #[arg(long, value_enum, value_name = "KIND", requires = "register", conflicts_with = "vmid")]
-    attachment: Option<lunfs_cli::backup::Attachment>,
+    attachment: Option<lunfs_cli::vm::Attachment>,
     /// Import below this directory of a volume or pool. Without this, the VMs are listed
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,

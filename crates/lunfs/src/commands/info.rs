@@ -12,14 +12,14 @@ use lunfs_api::reply::{
 };
 use lunfs_api::{record, request};
 use lunfs_client::location::{self, Location};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_format::BLOCK;
 use lunfs_host::control::describe;
 use lunfs_host::lun::IoEngine;
 use lunfs_paths::resolve;
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::size::Size;
 
 use crate::source::reader::Reader;
 use crate::source::sharing;

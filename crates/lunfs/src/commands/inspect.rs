@@ -8,11 +8,11 @@ use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::{self, fields, outln};
 use lunfs_format::{
     BlockNo, Doorbell, Group, Inode, JOURNAL_HEADERS, JOURNAL_RING, JournalHeader, Lock, NodeBlock,
     RecordHead, SECTOR, SUPERBLOCK_COPIES, SlotNo, Superblock, is_blank, kind, kind_of,
 };
-use lunfs_terminal::out::{self, fields, outln};
 
 use crate::source::reader::Reader;
 

@@ -11,16 +11,16 @@ use lunfs_api::watchlist::Change;
 use lunfs_api::{record, request};
 use lunfs_client::background::{self, Saved};
 use lunfs_client::failure::{CouldNotRun, require};
+use lunfs_client::terminal::out::{self, errln, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
+use lunfs_client::terminal::time::{self, duration};
 use lunfs_client::{job, location};
-use lunfs_expected::Expectations;
+use lunfs_disks::expected::Expectations;
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::now_ms;
 use lunfs_sys::run::jobs::saved_jobs;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
-use lunfs_terminal::time::{self, duration};
 
 /// Command-line arguments.
 #[derive(Args)]

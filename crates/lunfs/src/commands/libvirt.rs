@@ -10,9 +10,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use lunfs_cli::backup::Attachment;
+use lunfs_cli::vm::Attachment;
+use lunfs_client::terminal::out::errln;
 use lunfs_ha::domains::{self, Call, REVERT};
-use lunfs_terminal::out::errln;
 use lunfs_vm::attach::socket::Start;
 use lunfs_vm::libvirt::{Domain, exports, incoming, revert, users};
 

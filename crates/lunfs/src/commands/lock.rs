@@ -11,14 +11,14 @@ use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_client::failure::require;
 use lunfs_client::location::shown;
+use lunfs_client::terminal::out::errln;
+use lunfs_client::terminal::time;
 use lunfs_ha::cgroup::Cgroup;
 use lunfs_ha::guarded;
 use lunfs_ha::locks::{self, Claim, POLL, Request};
 use lunfs_ha::reaper::Reaper;
 use lunfs_ha::ticket::{Fact, Target};
 use lunfs_rules::ha::lock::Mode;
-use lunfs_terminal::out::errln;
-use lunfs_terminal::time;
 
 use super::guard::Volume;
 

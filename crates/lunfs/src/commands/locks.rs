@@ -8,12 +8,12 @@ use clap::Args;
 use lunfs_api::reply::{Lock, RangeLock};
 use lunfs_api::{record, request};
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, errln, or_dash, outln};
+use lunfs_client::terminal::table::Table;
 use lunfs_paths::resolve;
 use lunfs_rules::ha::lock::{Mode, Presence};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, or_dash, outln};
-use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]

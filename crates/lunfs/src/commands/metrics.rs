@@ -17,9 +17,9 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::monitor;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_paths::resolve;
 use lunfs_sys::locked;
-use lunfs_terminal::out::{self, outln};
 
 use self::family::{Family, Sample};
 use self::text::Format;

@@ -34,6 +34,7 @@ pub mod mount;
 mod pool;
 mod probe;
 mod receive;
+mod replicate;
 mod resignature;
 mod restart;
 mod schema;
@@ -59,7 +60,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use lunfs_terminal::out;
+use lunfs_client::terminal::out;
 
 use crate::{systemd, version};
 
@@ -129,7 +130,7 @@ enum Command {
     /// List the ranges of a disk that may have changed since a snapshot
     Diff(diff::Options),
     /// Keep replicas of disks and VMs up to date at another site, over ssh
-    Replicate(backup::Replication),
+    Replicate(replicate::Options),
     /// List, add, snapshot, clone and delete VMs, and move them between two sites
     Vm(vm::Options),
     /// Write snapshots to a stream, whole or as changes, for a replica at another site
@@ -275,7 +276,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Send(options) => send::run(&options),
         Command::Receive(options) => receive::run(&options),
         Command::Import(options) => import::run(&options),
-        Command::Backup(_) | Command::Archive(_) | Command::Replicate(_) => backup::run(),
+        Command::Backup(_) | Command::Archive(_) => backup::run(),
+        Command::Replicate(options) => replicate::run(&options),
         Command::Vm(options) => vm::run(&options),
         Command::PublishVms => vm::publish(),
         Command::Setup(options) => setup::run(&options),

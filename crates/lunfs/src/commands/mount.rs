@@ -31,12 +31,12 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name;
 use lunfs_client::failure::{CouldNotRun, refusal, refuse};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::time;
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_sys::ignore_sighup;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::time;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
 use crate::source::locking;

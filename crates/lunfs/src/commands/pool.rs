@@ -12,12 +12,12 @@ use lunfs_api::{ErrorKind, record};
 use lunfs_client::control;
 use lunfs_client::failure::refused;
 use lunfs_client::location::shown;
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_drain::remains;
+use lunfs_paths::pool::Named;
+use lunfs_paths::pool::membership::{self, Removal};
 use lunfs_paths::resolve;
-use lunfs_pool::Named;
-use lunfs_pool::membership::{self, Removal};
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::size::Size;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -147,8 +147,8 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
             let record = membership::remove(&points, removal, |pool, member| {
                 remains::prepare_removal(pool, member, lunfs_ha::pools::obstacles)
             })?;
-            let passed = lunfs_expected::pass_on(&points, &record);
-            lunfs_expected::warn(
+            let passed = lunfs_disks::expected::pass_on(&points, &record);
+            lunfs_disks::expected::warn(
                 passed.context("the pool may not expect all its backups until their next run"),
             );
             list::changed(&record, *json)
@@ -181,7 +181,7 @@ fn outside(path: &Path) -> String {
 fn place(
     Place { file: Locate { name, json }, size: Size(size), beside }: &Place,
 ) -> Result<ExitCode> {
-    let named = lunfs_pool::named(&resolve::name(name))?.with_context(|| outside(name))?;
+    let named = lunfs_paths::pool::named(&resolve::name(name))?.with_context(|| outside(name))?;
     let volume =
         |file: &PathBuf| anyhow::Ok(resolve::locate(file)?.with_context(|| outside(file))?.volume);
     let wanted = beside.as_ref().map(volume).transpose()?;

@@ -13,9 +13,9 @@ use lunfs_api::record;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location::shown;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_host::array::probe::{self, Finding, Findings, Machines, Verdict};
 use lunfs_sys::{Signals, device_name};
-use lunfs_terminal::out::{self, errln, outln};
 use serde::Serialize;
 
 use crate::version;

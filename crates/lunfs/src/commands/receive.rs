@@ -12,10 +12,10 @@ use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::outln;
+use lunfs_client::terminal::time;
 use lunfs_mover::receive;
 use lunfs_paths::resolve;
-use lunfs_terminal::out::outln;
-use lunfs_terminal::time;
 use rustix::fs::{FileType, fstat};
 
 use super::transfer::{self, report};
@@ -85,7 +85,7 @@ pub fn run(
     let input = receive::Input::stdin(None)?;
     let receive = || receive::receive(&order, input, &options);
     report(disk.shown(), "is received", *json, || {
-        lunfs_expected::receiving(&disk, *monitor, receive)
+        lunfs_disks::expected::receiving(&disk, *monitor, receive)
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_client::{location, runtime};
 use lunfs_core::env::Instant;
 use lunfs_format::Superblock;
@@ -15,7 +16,6 @@ use lunfs_host::lun::{Access, Source, UringLun};
 use lunfs_host::machine::{preflight, signature};
 use lunfs_host::{Duplicate, ImageFence, find_duplicate, identity};
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, outln};
 
 use crate::commands::mount::COPY_WARNING;
 use crate::environment;

@@ -11,6 +11,7 @@ use clap::Args;
 use lunfs_api::reply::{Job, JobKind, MountState, Overview, Restarted};
 use lunfs_api::{record, request};
 use lunfs_client::failure::{CouldNotRun, refuse};
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_client::wait::poll;
 use lunfs_client::{control, location};
 use lunfs_format::Feature;
@@ -19,7 +20,6 @@ use lunfs_host::daemon::seal;
 use lunfs_paths::resolve::{self, Mounts, Resolved};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-use lunfs_terminal::out::{self, errln, outln};
 
 use crate::commands::guard;
 use crate::commands::mount::succession::Offer;

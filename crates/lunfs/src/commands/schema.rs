@@ -12,8 +12,9 @@ use lunfs_api::record::Record as _;
 use lunfs_api::schema::Key;
 use lunfs_api::{record, reply};
 use lunfs_cli::backup::output as backup;
+use lunfs_cli::vm_output;
 use lunfs_client::failure::CouldNotRun;
-use lunfs_terminal::out::{self, outln};
+use lunfs_client::terminal::out::{self, outln};
 
 use crate::commands::{
     Arguments, attach, check, demo, df, diff, disk, expect, export, exports, fence, format, ha,
@@ -33,21 +34,21 @@ macro_rules! by_name {
 
 /// The records that `schema.txt` may name.
 const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
-    backup::AddedVm,
+    vm_output::AddedVm,
     backup::Archived,
-    backup::ClonedVm,
-    backup::DeletedVm,
-    backup::RolledBack,
-    backup::TakenSnapshot,
-    backup::VmSnapshot,
-    backup::VmSnapshots,
+    vm_output::ClonedVm,
+    vm_output::DeletedVm,
+    vm_output::RolledBack,
+    vm_output::TakenSnapshot,
+    vm_output::VmSnapshot,
+    vm_output::VmSnapshots,
     backup::Created,
-    backup::FailedOver,
+    vm_output::FailedOver,
     backup::Initialised,
     backup::Listing,
     backup::Mended,
     backup::Pruned,
-    backup::Replicated,
+    vm_output::Replicated,
     backup::Restored,
     backup::Verified,
     backup::Watched,
@@ -309,9 +310,8 @@ mod tests {
     /// Each command that can be run, and whether it has `--json`.
     fn commands() -> BTreeMap<String, bool> {
         fn walk(command: &clap::Command, name: &str, found: &mut BTreeMap<String, bool>) {
-            // Only `lunfs-backup` needs these, as the other names of three commands.
-            if ["backup archive", "backup replicate", "backup supply", "backup vm"].contains(&name)
-            {
+            // Only `lunfs-backup` needs these.
+            if ["backup archive", "backup supply"].contains(&name) {
                 return;
             }
             // A released schema has a section for it.

@@ -15,16 +15,16 @@ use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::failure_of;
 use lunfs_client::location::shown;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time;
 use lunfs_core::Kind;
-use lunfs_expected::{Expectations, Limit};
+use lunfs_disks::expected::{Expectations, Limit};
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_mover::job;
 use lunfs_mover::scrub::{Coverage, Scrub};
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::{Mount, now_ms};
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time;
 
 use crate::commands::transfer;
 
@@ -85,9 +85,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     if let Some(age) = options.monitor {
         for mount in found.iter().filter(|mount| !mount.is_read_only()) {
-            let subject = lunfs_expected::scrub();
+            let subject = lunfs_disks::expected::scrub();
             let own = || Some(mount.clone());
-            lunfs_expected::warn(Expectations::of_volume(mount).expect(
+            lunfs_disks::expected::warn(Expectations::of_volume(mount).expect(
                 &subject,
                 Limit::Given(age),
                 &own,
@@ -122,7 +122,7 @@ fn all(mounts: &[Mount], options: &Options, mover: &job::Options) -> Result<bool
 
 /// Whether the last attempt at an expected scrub has failed, so that `status` asks for another.
 fn has_failed(mount: &Mount) -> bool {
-    let all = Expectations::of_volume(mount).of_subject(&lunfs_expected::scrub());
+    let all = Expectations::of_volume(mount).of_subject(&lunfs_disks::expected::scrub());
     all.iter().any(|found| found.error.is_some())
 }
 
@@ -160,10 +160,10 @@ fn one(mut scrub: Scrub, mount: &Mount, options: &Options, mover: &job::Options)
 /// Runs a scrub, and notes its outcome if it is expected. Damage is no failure of the scrub.
 fn attempt(mount: &Mount, work: impl FnOnce() -> Result<Coverage>) -> Result<Coverage> {
     let (mut list, began) = (Expectations::of_volume(mount), now_ms());
-    lunfs_expected::warn(list.begin(&[lunfs_expected::scrub()], None));
+    lunfs_disks::expected::warn(list.begin(&[lunfs_disks::expected::scrub()], None));
     let result = work();
     let outcome = result.as_ref().map(|_| began).map_err(|why| format!("{why:#}"));
-    lunfs_expected::warn(list.end(&lunfs_expected::scrub(), &outcome));
+    lunfs_disks::expected::warn(list.end(&lunfs_disks::expected::scrub(), &outcome));
     result
 }
 

@@ -13,12 +13,12 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::errln;
 use lunfs_mover::plan::State;
 use lunfs_mover::send::{SendRequest, send};
 use lunfs_mover::{job, new_file};
 use lunfs_paths::resolve;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::errln;
 
 use super::transfer::{self, report};
 

@@ -9,11 +9,11 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::consent::Consent;
 use lunfs_client::failure::{failure_of, refused, require};
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_client::{control, fstab};
 use lunfs_host::array::Sysfs;
 use lunfs_paths::resolve;
 use lunfs_setup::{Missing, Plan, Planned, Request, Verdict, stable_name};
-use lunfs_terminal::out::{self, outln};
 use lunfs_vm::census;
 use lunfs_vm::setup::{Action, Volume};
 

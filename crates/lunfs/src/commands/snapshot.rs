@@ -13,14 +13,14 @@ use lunfs_api::request::{self, SnapshotName};
 use lunfs_cli::name::SnapshotAt;
 use lunfs_client::failure::{CouldNotRun, refuse, require};
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, errln, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
 use lunfs_disks::{delete, list};
 use lunfs_mover::prune::by_age;
 use lunfs_paths::resolve::{self, Directory, Resolved, Target};
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
 use lunfs_sys::Mount;
-use lunfs_terminal::out::{self, errln, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]

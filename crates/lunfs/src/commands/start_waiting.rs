@@ -7,10 +7,10 @@ use anyhow::Result;
 use clap::Args;
 use lunfs_api::request;
 use lunfs_client::location::mounted_at;
+use lunfs_client::terminal::out::outln;
 use lunfs_client::{control, fstab};
 use lunfs_ha::{markers, mount_points};
 use lunfs_sys::text::decode;
-use lunfs_terminal::out::outln;
 use lunfs_vm::autostart::{Failures, LateVolume};
 use lunfs_vm::{libvirt, proxmox};
 

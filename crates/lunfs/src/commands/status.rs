@@ -18,17 +18,17 @@ use lunfs_api::record;
 use lunfs_api::reply::{Assumptions, Host, HostState, Job, UpgradeState};
 use lunfs_api::watch::Status;
 use lunfs_api::watchlist::Routine;
+use lunfs_client::terminal::out::{self, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time;
 use lunfs_client::{job, location};
 use lunfs_format::BLOCK;
 use lunfs_health::{
     Diagnosis, ExpectedRow, Facts, LunPath, Problem, ProblemRow, Report, VmTable, ago,
 };
+use lunfs_paths::pool::watched::Watched;
 use lunfs_paths::resolve;
-use lunfs_pool::watched::Watched;
 use lunfs_sys::now_ms;
-use lunfs_terminal::out::{self, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time;
 
 /// How long a daemon may take to answer, unless a user says otherwise.
 pub const TIMEOUT: Duration = Duration::from_secs(9);

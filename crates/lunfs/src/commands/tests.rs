@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Arg, Command, CommandFactory as _, Parser as _};
 use lunfs_cli::help;
 use lunfs_cli::name::{DiskAt, SnapshotAt};
-use lunfs_terminal::size::{Change, Size};
+use lunfs_client::terminal::size::{Change, Size};
 
 use super::Arguments;
 use crate::source::sharing::TimingPreset;
@@ -54,7 +54,7 @@ fn read(argument: &Arg, text: &str) -> Option<u64> {
     let found = Command::new("").arg(alone).try_get_matches_from(["", "--", text]).ok()?;
     match argument {
         _ if is::<Duration>(argument) => {
-            found.get_one("value").copied().map(lunfs_terminal::time::ms)
+            found.get_one("value").copied().map(lunfs_client::terminal::time::ms)
         }
         _ if is::<TimingPreset>(argument) => {
             Some(found.get_one::<TimingPreset>("value")?.timing().claim_ms.into())

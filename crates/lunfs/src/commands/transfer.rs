@@ -6,12 +6,12 @@ use anyhow::Result;
 use lunfs_api::record;
 use lunfs_cli::transfer::Rate;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time::ms;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::relocate::{self, SWITCHING};
 use lunfs_sys::Signals;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time::ms;
 
 record! {
     /// The output of a transfer with `--json`.

@@ -8,9 +8,9 @@ use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_paths::resolve::{self, Mounts};
 use lunfs_sys::Mount;
-use lunfs_terminal::out::{self, errln, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

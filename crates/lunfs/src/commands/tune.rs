@@ -8,6 +8,8 @@ use anyhow::{Context, Result};
 use clap::{ArgGroup, Args};
 use lunfs_cli::name;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::time;
 use lunfs_client::{location, runtime};
 use lunfs_core::env::{Instant, Reservations};
 use lunfs_core::{Tuning, exclude_hosts, read_superblock};
@@ -15,8 +17,6 @@ use lunfs_format::{Abort, Locking, Superblock, Trust};
 use lunfs_host::identity;
 use lunfs_host::lun::{Access, UringLun};
 use lunfs_host::machine::{preflight, signature};
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::time;
 
 use crate::environment;
 use crate::source::locking::{self, LockingMethod};

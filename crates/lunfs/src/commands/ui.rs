@@ -17,11 +17,11 @@ use lunfs_api::record;
 use lunfs_api::watch::{Cursor, Status};
 use lunfs_client::failure::{CouldNotRun, require};
 use lunfs_client::monitor::{self, Failure, Target};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_paths::pool::watched::{self, Watched};
 use lunfs_paths::resolve;
-use lunfs_pool::watched::{self, Watched};
 use lunfs_sys::random_bytes;
 use lunfs_sys::text::{encode, hex, printable};
-use lunfs_terminal::out::{self, outln};
 use serde::Serialize;
 use serde_json::Value;
 

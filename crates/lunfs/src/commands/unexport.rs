@@ -9,12 +9,12 @@ use lunfs_api::reply::Unexported;
 use lunfs_api::{record, request};
 use lunfs_cli::name::DiskAt;
 use lunfs_client::failure::{CouldNotRun, refuse, require};
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_client::{control, location};
 use lunfs_host::export::abort_file_export;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::text::encode;
 use lunfs_sys::{Mount, file_exports};
-use lunfs_terminal::out::{self, outln};
 
 use crate::commands::{daemon, exports};
 

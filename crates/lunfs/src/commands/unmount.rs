@@ -12,6 +12,8 @@ use lunfs_api::reply::Unmounted;
 use lunfs_api::{record, request};
 use lunfs_client::failure::refuse;
 use lunfs_client::force::{self, DaemonFate, ForcedUnmount};
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::time;
 use lunfs_client::{control, long_waits};
 use lunfs_host::daemon::seal;
 use lunfs_paths::resolve;
@@ -19,8 +21,6 @@ use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::time;
 use rustix::mount::UnmountFlags;
 
 use crate::systemd::service;

@@ -8,10 +8,10 @@ use clap::Args;
 use lunfs_api::reply::Upgraded;
 use lunfs_api::request;
 use lunfs_client::location::shown;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_client::volume;
 use lunfs_core::upgrade_unmounted;
 use lunfs_paths::resolve;
-use lunfs_terminal::out::{self, outln};
 
 use crate::source::unmounted;
 

@@ -1,20 +1,20 @@
-//! `lunfs vm`: lists the VMs. `lunfs-backup` has its other commands.
+//! `lunfs vm`: lists the VMs. `lunfs-operations` has its other commands.
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use lunfs_cli::backup::VmCommand;
+use lunfs_cli::vm::VmCommand;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::table::Table;
+use lunfs_client::terminal::time::duration;
 use lunfs_health::VmRow;
 pub use lunfs_health::VmTable as Listing;
 use lunfs_sys::timeout::with_timeout;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::table::Table;
-use lunfs_terminal::time::duration;
 use lunfs_vm::census;
 
-use super::{backup, status};
+use super::status;
 
 const TITLES: [&str; 8] =
     ["VM", "state", "machine", "attachment", "HA", "backup", "replica", "attention"];
@@ -47,9 +47,9 @@ impl Options {
 
 /// Runs the subcommand.
 pub fn run(options: &Options) -> Result<ExitCode> {
-    match options.command {
+    match &options.command {
         Command::List => list(options.json)?,
-        Command::Other(_) => return backup::run(),
+        Command::Other(command) => lunfs_operations::run_vm(command, options.json)?,
     }
     Ok(ExitCode::SUCCESS)
 }

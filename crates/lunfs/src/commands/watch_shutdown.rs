@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_api::{ErrorKind, request};
+use lunfs_client::terminal::time;
 use lunfs_client::{control, force};
 use lunfs_host::array::end_queueing;
 use lunfs_host::daemon::history::History;
@@ -24,7 +25,6 @@ use lunfs_host::export::{abort_file_export, writable_exports};
 use lunfs_sys::mount_table::mounted_at;
 use lunfs_sys::timeout::with_timeout;
 use lunfs_sys::{Mount, file_exports};
-use lunfs_terminal::time;
 
 use crate::logging::{self, Keep};
 use crate::systemd::{self, units};

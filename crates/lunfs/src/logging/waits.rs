@@ -1,9 +1,9 @@
 //! Reports the long waits of the core: in the log of a daemon, or on the terminal of a command.
 
 use lunfs_client::long_waits::show;
+use lunfs_client::terminal::out::errln;
 use lunfs_core::WAIT_SPAN;
 use lunfs_sys::waits;
-use lunfs_terminal::out::errln;
 use tracing::Subscriber;
 use tracing::field::Field;
 use tracing::span::{Attributes, Id};

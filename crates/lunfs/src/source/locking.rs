@@ -3,8 +3,8 @@
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::errln;
 use lunfs_format::Locking;
-use lunfs_terminal::out::errln;
 
 use crate::source::sharing::MaybeArray;
 

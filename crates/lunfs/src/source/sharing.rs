@@ -10,6 +10,8 @@ use lunfs_api::record;
 use lunfs_api::reply::{Assumptions, Properties, Reservation};
 use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{errln, outln};
+use lunfs_client::terminal::time;
 use lunfs_format::{Superblock, Timing, Trust};
 use lunfs_host::ImageFence;
 use lunfs_host::array::{self, Array, Support};
@@ -17,8 +19,6 @@ use lunfs_host::control::describe;
 use lunfs_host::lun::{Source, SourceKind};
 use lunfs_sys::text::encode;
 use lunfs_sys::trusted_path::PathHandle;
-use lunfs_terminal::out::{errln, outln};
-use lunfs_terminal::time;
 
 use crate::source::reader::{Reader, Slot};
 use crate::source::trust::{TrustOptions, describe_cache};

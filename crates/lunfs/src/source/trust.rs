@@ -5,10 +5,10 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use lunfs_api::reply::Assumptions;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::errln;
 use lunfs_format::{Abort, Trust};
 use lunfs_host::array::Array;
 use lunfs_host::array::probe::AbortTest;
-use lunfs_terminal::out::errln;
 
 /// What to do about the array's abort.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]

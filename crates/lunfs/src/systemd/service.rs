@@ -14,6 +14,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use clap::Args;
 use lunfs_client::failure::{refusal, refuse, require};
+use lunfs_client::terminal::out::lines_to_stderr;
+use lunfs_client::terminal::time;
 use lunfs_client::wait::poll;
 use lunfs_client::{control, force};
 use lunfs_host::daemon::history::History;
@@ -23,8 +25,6 @@ use lunfs_rules::rejoin::End;
 use lunfs_sys::process::{is_dying, process_with};
 use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
-use lunfs_terminal::out::lines_to_stderr;
-use lunfs_terminal::time;
 
 use super::request::{MountRequest, REQUESTS, path};
 use super::{boot, escape, generator, property, query, systemctl};

@@ -1,4 +1,4 @@
-//! The steps that move a plain file to another member of its pool (R48). Pure: `lunfs-pool` and
+//! The steps that move a plain file to another member of its pool (R48). Pure: `lunfs-disks` and
 //! `lunfs-model` execute the steps.
 
 /// A step of the mover.

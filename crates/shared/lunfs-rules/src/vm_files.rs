@@ -6,6 +6,15 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
+/// The attachment that a disk of libvirt gets, unless it would lose something by that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preferred {
+    /// A file export, which every disk can have.
+    File,
+    /// A vhost-user-blk export.
+    VhostUserBlk,
+}
+
 /// Images, media, UEFI variables and the states of TPMs.
 const EXTENSIONS: [&str; 12] =
     ["raw", "img", "qcow2", "qed", "vmdk", "vdi", "vhd", "vhdx", "iso", "fd", "nvram", "tpm"];

@@ -12,15 +12,17 @@ pub fn kill_on_parent_exit(command: &mut Command) -> &mut Command {
     unsafe { command.pre_exec(pre_exec) }
 }
 
+/// Makes this process and its children ignore SIGHUP.
+pub fn ignore_own_sighup() -> std::io::Result<()> {
+    // SAFETY: ignoring a signal changes no memory of this process.
+    match unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) } {
+        libc::SIG_ERR => Err(std::io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
 /// Makes the child ignore SIGHUP until it installs a handler: `logrotate` may send one at any time.
 pub fn ignore_sighup(command: &mut Command) -> &mut Command {
-    let pre_exec = || {
-        // SAFETY: ignoring a signal changes no memory of this process.
-        match unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) } {
-            libc::SIG_ERR => Err(std::io::Error::last_os_error()),
-            _ => Ok(()),
-        }
-    };
     // SAFETY: between fork and exec this makes one system call, and neither allocates nor locks.
-    unsafe { command.pre_exec(pre_exec) }
+    unsafe { command.pre_exec(ignore_own_sighup) }
 }

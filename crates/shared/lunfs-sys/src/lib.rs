@@ -40,7 +40,7 @@ pub mod timeout;
 pub mod trusted_path;
 pub mod waits;
 
-pub use child::{ignore_sighup, kill_on_parent_exit};
+pub use child::{ignore_own_sighup, ignore_sighup, kill_on_parent_exit};
 pub use clock::{boottime, now_ms};
 pub use error::{HostError, Result};
 pub use guard::{set_watchdog_timeout, start_in_cgroup, stop_thread};

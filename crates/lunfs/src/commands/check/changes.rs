@@ -2,10 +2,10 @@
 
 use lunfs_api::record;
 use lunfs_check::{Loss, Plan};
+use lunfs_client::terminal::out::outln;
+use lunfs_client::terminal::size::Size;
 use lunfs_rules::advice;
 use lunfs_sys::text::printable;
-use lunfs_terminal::out::outln;
-use lunfs_terminal::size::Size;
 
 /// Maximum length of a list in the text output, other than that of the losses.
 pub const PRINTED_MAX: usize = 100;

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_check::{Patch, Plan, UndoStore};
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::errln;
+use lunfs_client::terminal::progress::Progress;
 use lunfs_core::{Error, Kind};
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::errln;
-use lunfs_terminal::progress::Progress;
 use rustix::process::geteuid;
 
 use super::Options;

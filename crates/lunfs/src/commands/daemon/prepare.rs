@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use lunfs_client::failure::refuse;
+use lunfs_client::terminal::out::errln;
 use lunfs_core::env::Env;
 use lunfs_core::{Identity, ensure_may_write, read_mountable_superblock, read_superblock};
 use lunfs_format::{Locking, Superblock};
@@ -17,7 +18,6 @@ use lunfs_host::array::Array;
 use lunfs_host::lun::{Access, IoEngine, Source, UringLun};
 use lunfs_host::{CopiedHeartbeats, ImageFence, OpenCopy, open_copy};
 use lunfs_rules::advice;
-use lunfs_terminal::out::errln;
 
 use super::Options;
 use crate::commands::mount::MountOptions;

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::Result;
 use lunfs_client::failure::require;
-use lunfs_terminal::out::outln;
+use lunfs_client::terminal::out::outln;
 
 use super::migration::DISK;
 use super::sandbox::{Host, REPOSITORY, Sandbox};

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use anyhow::Result;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::outln;
 use lunfs_sys::ofd;
-use lunfs_terminal::out::outln;
 
 use super::sandbox::{self, Host, Sandbox};
 

@@ -12,8 +12,8 @@ use std::thread::JoinHandle;
 use anyhow::{Context, Result};
 use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_sys::{Signals, locked};
-use lunfs_terminal::out::{self, outln};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 

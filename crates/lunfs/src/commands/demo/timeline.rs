@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use lunfs_terminal::out::outln;
+use lunfs_client::terminal::out::outln;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

@@ -11,12 +11,12 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
+use lunfs_client::terminal::time;
 use lunfs_drain::manual;
 use lunfs_mover::job::{Options, Summary};
 use lunfs_mover::{copy, relocate};
 use lunfs_paths::resolve;
 use lunfs_rules::advice;
-use lunfs_terminal::time;
 
 use crate::commands::transfer::{self, report};
 

@@ -12,6 +12,8 @@ use lunfs_cli::name::DiskAt;
 use lunfs_cli::transfer::Rate;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::{CouldNotRun, refuse};
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_client::{disk, location};
 use lunfs_image::detect::driver_of;
 use lunfs_import::create::{NewDisk, snapshot_at};
@@ -19,8 +21,6 @@ use lunfs_import::image::ImportOptions;
 use lunfs_mover::copy;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::size::Size;
 
 use super::fill;
 use super::provision::Provisioning;

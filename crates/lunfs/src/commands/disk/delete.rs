@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_disks::delete::{self, Deletion};
-use lunfs_terminal::out::{self, outln};
 
 /// Arguments of `disk delete`.
 #[derive(Args)]

@@ -10,6 +10,8 @@ use lunfs_api::source::Description;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_image::detect::driver_of;
 use lunfs_import::image::ImportOptions;
 use lunfs_import::instant;
@@ -17,8 +19,6 @@ use lunfs_mover::lost;
 use lunfs_mover::supply::Daemon;
 use lunfs_paths::resolve;
 use lunfs_rules::advice;
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::size::Size;
 
 use crate::commands::backup;
 

@@ -9,11 +9,11 @@ use lunfs_api::reply::{DiskCondition, DiskUsage, ListedDisk};
 use lunfs_api::source::SourceState;
 use lunfs_api::transfer::RoleKind;
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, errln, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
 use lunfs_disks::list::{self, Listing};
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 use super::Disks;
 use crate::commands::snapshot;

@@ -8,8 +8,8 @@ use lunfs_api::reply::MappedRun;
 use lunfs_api::{record, request};
 use lunfs_cli::name::DiskAt;
 use lunfs_client::location;
+use lunfs_client::terminal::out::outln;
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::outln;
 
 use crate::runs::{Origin, RunList};
 

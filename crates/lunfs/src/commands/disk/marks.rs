@@ -8,10 +8,10 @@ use clap::Args;
 use lunfs_api::{record, request};
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_format::SECTOR;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
-use lunfs_terminal::out::{self, errln, outln};
 
 #[derive(Args)]
 pub struct Share {

@@ -8,8 +8,8 @@ use clap::Args;
 use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::{self, outln};
 
 /// Command-line arguments.
 #[derive(Args)]

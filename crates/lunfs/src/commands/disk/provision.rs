@@ -9,8 +9,8 @@ use lunfs_api::request;
 use lunfs_cli::waiting::Waiting;
 use lunfs_client::failure::CouldNotRun;
 use lunfs_client::location;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_paths::resolve::{self, Resolved};
-use lunfs_terminal::out::{self, outln};
 
 /// When the space of a disk is allocated.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -8,9 +8,9 @@ use clap::Args;
 use lunfs_api::record;
 use lunfs_cli::name::DiskAt;
 use lunfs_client::disk::Disk;
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_mover::{plan, promotion, traits};
 use lunfs_paths::resolve;
-use lunfs_terminal::out::{self, errln, outln};
 
 /// The arguments of `disk promote`.
 #[derive(Args)]
@@ -83,7 +83,7 @@ pub fn promote(
 
 fn promote_one(disk: &Disk, snapshot: Option<&str>, force: bool, json: bool) -> Result<()> {
     let snapshot = promotion::promote(disk, snapshot, force)?.map(|version| version.name);
-    lunfs_expected::forget_replica(disk);
+    lunfs_disks::expected::forget_replica(disk);
     if snapshot.as_deref().is_some_and(|name| name.starts_with(plan::DEMOTED)) {
         errln!("{} is as it was at its demotion, without any writes of another site", disk.shown());
     }

@@ -18,12 +18,12 @@ use clap::{Args, Parser};
 use lunfs_api::reply::{Export, ExportState};
 use lunfs_api::{ErrorKind as ApiError, record, request};
 use lunfs_client::failure::{is_reply, refusal, refuse, require};
+use lunfs_client::terminal::out::{self, errln};
 use lunfs_client::{control, location};
 use lunfs_health::Disagreements;
 use lunfs_paths::resolve::{self, Resolved};
 use lunfs_sys::Mount;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{self, errln};
 
 use super::{Single, Started, words};
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use lunfs_client::terminal::out::errln;
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time;
 use lunfs_ha::admin::add::{AddRequest, add, volume_of_domain};
 use lunfs_ha::admin::{scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
 use lunfs_rules::ha::view::Availability;
-use lunfs_terminal::out::errln;
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time;
 
 use super::Named;
 

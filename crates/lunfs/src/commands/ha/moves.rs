@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use lunfs_api::record;
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_ha::admin::moves::{self, Execution, Row};
 use lunfs_ha::mount_points;
 use lunfs_ha::site::Site;
 use lunfs_rules::advice;
-use lunfs_terminal::out::{self, outln};
 
 use crate::commands::guard::{self, Volume};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::time;
 use lunfs_ha::admin::records;
 use lunfs_ha::site::Site;
 use lunfs_ha::{rehoming, view};
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::time;
 
 use crate::commands::guard;
 

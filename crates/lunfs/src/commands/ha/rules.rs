@@ -5,13 +5,13 @@ use clap::{ArgGroup, Args, Subcommand};
 use lunfs_api::record;
 use lunfs_client::failure::require;
 use lunfs_client::records;
+use lunfs_client::terminal::out::{self};
+use lunfs_client::terminal::table::Table;
 use lunfs_ha::admin::{rules, scope};
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
 use lunfs_rules::ha::rules::{Demand, Rule};
 use lunfs_rules::ha::view::View;
-use lunfs_terminal::out::{self};
-use lunfs_terminal::table::Table;
 
 /// The subcommands. Each prints all rules.
 #[derive(Subcommand)]

@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lunfs_api::ha::{Machine, Summary, Workload};
+use lunfs_client::terminal::out::{self, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
 use lunfs_ha::admin::scope;
 use lunfs_ha::site::Site;
-use lunfs_terminal::out::{self, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 /// Prints the state. The exit code is that of `lunfs status`.
 pub fn run(sites: &[Site], is_json: bool) -> Result<ExitCode> {

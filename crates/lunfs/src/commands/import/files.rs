@@ -4,13 +4,13 @@ use std::path::Path;
 
 use anyhow::Result;
 use lunfs_api::record;
+use lunfs_client::terminal::out::{self, errln, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
 use lunfs_image::blob::Blob;
 use lunfs_image::sources::Sources;
 use lunfs_import::files;
 use lunfs_mover::job::Pace;
-use lunfs_terminal::out::{self, errln, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 record! {
     /// The output of `--files --json`.

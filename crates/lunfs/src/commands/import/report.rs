@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use anyhow::Result;
 use lunfs_api::record;
+use lunfs_client::terminal::out::{errln, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time::ms;
 use lunfs_import::vm::VmImport;
 use lunfs_import::vm::inspect::Inspected;
 use lunfs_sys::text::encode;
-use lunfs_terminal::out::{errln, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time::ms;
 use lunfs_vm::translate::Connection;
 
 record! {

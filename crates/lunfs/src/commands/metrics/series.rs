@@ -5,7 +5,7 @@ use lunfs_api::backup::Code;
 use lunfs_api::watch::Status;
 use lunfs_client::monitor::{Failure, STATES, Target};
 use lunfs_client::watchlist;
-use lunfs_pool::watched::{self, Watched};
+use lunfs_paths::pool::watched::{self, Watched};
 use lunfs_rules::rejoin::STABLE;
 use lunfs_sys::now_ms;
 use lunfs_sys::run::rejoin::Rejoin;

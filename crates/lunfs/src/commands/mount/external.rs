@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::Parser;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::outln;
 use lunfs_client::{control, force, location};
-use lunfs_terminal::out::outln;
 
 use super::{MountOptions, point};
 use crate::systemd::request::MountRequest;

@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 use lunfs_api::request;
 use lunfs_cli::name;
 use lunfs_client::failure::{refuse, require};
+use lunfs_client::terminal::size::Size;
 use lunfs_client::{control, location};
 use lunfs_format::Holder;
 use lunfs_rules::rejoin::ATTEMPTS_DEFAULT;
 use lunfs_sys::Mount;
-use lunfs_terminal::size::Size;
 use rustix::mount::MountFlags;
 
 use crate::commands::daemon;

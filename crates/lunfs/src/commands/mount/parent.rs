@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lunfs_cli::name;
 use lunfs_client::failure::{refuse, require};
+use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_client::{control, location, runtime};
 use lunfs_format::Heartbeat;
 use lunfs_host::daemon::history::History;
@@ -26,7 +27,6 @@ use lunfs_rules::rejoin::Condition;
 use lunfs_sys::run::cause;
 use lunfs_sys::text::{encode, printable};
 use lunfs_sys::{Signals, ignore_sighup, locked, sighup_unmounts};
-use lunfs_terminal::out::{self, errln, outln};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use super::ending::{self, Exited, Process};
@@ -124,7 +124,7 @@ fn find_duplicates(point: &Path) {
     let point = point.to_owned();
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        if let Err(error) = lunfs_pool::duplicates::examine_pool_of(&point) {
+        if let Err(error) = lunfs_paths::pool::duplicates::examine_pool_of(&point) {
             let why = format!("{error:#}");
             tracing::warn!(event = "pool", why, "the pool was not searched for duplicates");
         }

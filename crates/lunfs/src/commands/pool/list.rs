@@ -8,12 +8,12 @@ use lunfs_api::record;
 use lunfs_api::watch::Rates;
 use lunfs_client::location::shown;
 use lunfs_client::monitor::Target;
+use lunfs_client::terminal::out::{self, or_dash, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::table::Table;
+use lunfs_paths::pool::record::Record;
+use lunfs_paths::pool::{Member, Pool};
 use lunfs_paths::resolve;
-use lunfs_pool::record::Record;
-use lunfs_pool::{Member, Pool};
-use lunfs_terminal::out::{self, or_dash, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::table::Table;
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -79,15 +79,16 @@ record! {
 pub fn run(Options { pool, json }: &Options) -> Result<ExitCode> {
     let pools = match pool {
         Some(name) => vec![resolve::pool(name)?],
-        None => lunfs_pool::all()?,
+        None => lunfs_paths::pool::all()?,
     };
     print(&pools, *json, "this machine knows no pool")
 }
 
 /// Lists a pool after a change.
 pub fn changed(record: &Record, json: bool) -> Result<ExitCode> {
-    let pools =
-        Vec::from_iter(lunfs_pool::all()?.into_iter().filter(|pool| pool.record.id == record.id));
+    let pools = Vec::from_iter(
+        lunfs_paths::pool::all()?.into_iter().filter(|pool| pool.record.id == record.id),
+    );
     print(&pools, json, &format!("the pool {} is dissolved", record.name))
 }
 

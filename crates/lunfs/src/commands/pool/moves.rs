@@ -9,18 +9,18 @@ use clap::Args;
 use lunfs_cli::transfer::Rate;
 use lunfs_client::failure::refusal;
 use lunfs_client::location::shown;
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_client::terminal::size::Size;
+use lunfs_client::terminal::time;
 use lunfs_drain::plan::{MoveRow, Orders};
 use lunfs_drain::queue::Limits;
 use lunfs_drain::remains::Obstacle;
 use lunfs_drain::run::{Mode, Run};
 use lunfs_drain::worker::{RETRY_MS, Worker};
 use lunfs_mover::job::Options;
+use lunfs_paths::pool::Pool;
 use lunfs_paths::resolve;
-use lunfs_pool::Pool;
 use lunfs_sys::now_ms;
-use lunfs_terminal::out::{self, outln};
-use lunfs_terminal::size::Size;
-use lunfs_terminal::time;
 
 use crate::commands::transfer;
 pub use lunfs_drain::run::Report as Output;
@@ -166,7 +166,7 @@ pub fn drain(Drain { dirs, include, force, force_domain, how }: &Drain) -> Resul
     let has_all = |pool: &Pool| {
         points.iter().all(|point| pool.members.iter().any(|member| member.point == *point))
     };
-    let pool = lunfs_pool::all()?.into_iter().find(has_all);
+    let pool = lunfs_paths::pool::all()?.into_iter().find(has_all);
     let pool = pool.ok_or_else(|| {
         refusal!(Invalid, "no pool has members at {listed}; see `lunfs pool list`")
     })?;

@@ -12,6 +12,8 @@ use lunfs_api::record;
 use lunfs_api::reply::{ListedSnapshot, Snapshot};
 use lunfs_client::failure::{CouldNotRun, is_refused_by};
 use lunfs_client::location::{self, shown};
+use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::time;
 use lunfs_disks::delete;
 use lunfs_disks::list::{self, Listing};
 use lunfs_format::Timestamp;
@@ -21,8 +23,6 @@ use lunfs_mover::snapshots::{Leaving, Mode};
 use lunfs_paths::resolve::{self, Resolved, Target};
 use lunfs_rules::disk_state::Condition;
 use lunfs_sys::text::decode;
-use lunfs_terminal::out::{self, errln, outln};
-use lunfs_terminal::time;
 
 /// Command-line arguments.
 #[derive(Args)]

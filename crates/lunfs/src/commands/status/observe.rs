@@ -15,7 +15,7 @@ use lunfs_client::{control, force, fstab};
 use lunfs_health::{Facts, Local, LunPath, Machine, Observation};
 use lunfs_host::array::Sysfs;
 use lunfs_host::daemon::seal;
-use lunfs_pool::watched;
+use lunfs_paths::pool::watched;
 use lunfs_sys::run::cause;
 use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
@@ -95,7 +95,7 @@ fn local(mounts: &[Mount]) -> Local {
     let expected = checked(&mut unreadable, "the backups", Store::Machine.read()).expected;
     let mut findings = checked(&mut unreadable, "the repositories", watchlist::findings());
     findings.extend(checked(&mut unreadable, "the held guests", still::stuck_guests()));
-    checked(&mut unreadable, "the pools", lunfs_pool::check_memory());
+    checked(&mut unreadable, "the pools", lunfs_paths::pool::check_memory());
     let unserved = checked(&mut unreadable, "the domains", unserved_sockets());
     Local {
         unserved,

@@ -10,8 +10,8 @@ use lunfs_health::Level::{Critical, Unknown, Warning};
 use lunfs_health::{
     Diagnosis, Disagreements, Facts, Level, Local, LunPath, Machine, Observation, ProblemRow,
 };
-use lunfs_pool::Backlog;
-use lunfs_pool::watched::Watched;
+use lunfs_paths::pool::Backlog;
+use lunfs_paths::pool::watched::Watched;
 use lunfs_rules::census::{KnownVm, Survey};
 use lunfs_sys::HostError;
 use serde_json::{Value, from_value, json};

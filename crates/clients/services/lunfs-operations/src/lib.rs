@@ -1,0 +1,56 @@
+//! The operations on whole VMs: `lunfs vm` and `lunfs replicate`, and what backups share with them.
+//!
+//! Each module imports only from earlier rows, which `cargo xtask tidy` enforces.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`daemons`], [`paths`], [`stored`] | restarts; names; a VM as it is stored |
+//! | [`vm_files`] | what is kept of a VM |
+//! | [`source`] | the disks of a VM, and their snapshot |
+//! | [`subjects`] | what a run works on |
+//! | [`placement`], [`new_vm`] | the paths and the name of a new VM |
+//! | `saved_vm`, [`power`] | a VM in the record of a snapshot; stopping and starting it |
+//! | `replicate` | replication, failovers and switches |
+//! | `vm` | `lunfs vm` |
+
+#![forbid(unsafe_code)]
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+pub mod daemons;
+pub mod new_vm;
+pub mod paths;
+pub mod placement;
+pub mod power;
+mod replicate;
+mod saved_vm;
+pub mod source;
+pub mod stored;
+pub mod subjects;
+mod vm;
+pub mod vm_files;
+
+use anyhow::Result;
+use lunfs_cli::replicate::Replicate;
+use lunfs_cli::vm::VmCommand;
+use lunfs_client::failure::require;
+use lunfs_client::terminal::out;
+
+/// Runs a subcommand of `lunfs vm`.
+pub fn run_vm(command: &VmCommand, json: bool) -> Result<()> {
+    run(|| vm::run(command, json))
+}
+
+/// Runs `lunfs replicate`.
+pub fn run_replicate(options: &Replicate, json: bool) -> Result<()> {
+    run(|| replicate::run(options, json))
+}
+
+fn run(operation: impl FnOnce() -> Result<()>) -> Result<()> {
+    // A lost terminal must not leave a VM between two states.
+    lunfs_sys::ignore_own_sighup()?;
+    // This machine may not have seen its pools yet.
+    lunfs_paths::pool::all()?;
+    operation()?;
+    require!(!out::has_failed(), Failed, "the work is done, but its output is incomplete");
+    Ok(())
+}

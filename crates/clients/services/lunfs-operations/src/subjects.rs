@@ -1,0 +1,272 @@
+//! What a run of backups or of replication works on, and where its outcomes are noted.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use lunfs_api::request;
+use lunfs_api::transfer::RoleKind;
+use lunfs_api::watchlist::{self, Routine};
+use lunfs_cli::selection::Selection;
+use lunfs_client::failure::refusal;
+use lunfs_client::location;
+use lunfs_client::terminal::out::errln;
+use lunfs_disks::expected::{Expectations, Limit};
+use lunfs_disks::list;
+use lunfs_mover::points;
+use lunfs_paths::resolve::{self, Directory, Target};
+use lunfs_paths::series;
+use lunfs_sys::Mount;
+use lunfs_sys::text::{decode, encode};
+use lunfs_vm::libvirt::{self, Libvirt};
+use lunfs_vm::proxmox::config::Config;
+use lunfs_vm::proxmox::{self, Proxmox};
+use lunfs_vm::{File, Hypervisor as _, Role, manager_of};
+
+use crate::paths::volume_at;
+use crate::source::Source;
+use crate::vm_files::{belongs_on_volume, is_left_out};
+
+/// Stands for the domains while libvirt does not list them.
+const RUNNING_DOMAINS: &str = "(running domains)";
+/// Stands for the VMs while Proxmox VE does not list them.
+const PROXMOX_VMS: &str = "(VMs of Proxmox VE)";
+
+/// What one backup or one replication holds.
+pub struct Subject {
+    /// The name of its VM, or the path of its first disk.
+    pub name: String,
+    contents: Contents,
+}
+
+enum Contents {
+    Disks(Vec<PathBuf>),
+    /// The VM of its name, with its UUID if that is known.
+    Vm(Option<String>),
+    /// It stands for subjects that are unknown for this reason, fails, and so shows in `status`.
+    Unknown(String),
+}
+
+/// The subjects of a run.
+pub struct Subjects {
+    /// In their order.
+    pub all: Vec<Subject>,
+    /// The directories and lists whose subjects are all known.
+    listed: Vec<String>,
+    kind: Routine,
+    target: String,
+}
+
+/// The identity of the volume or the VM that has a backup's name now. `None` also after an error:
+/// the user must then choose among the series of that name.
+pub fn owner_of(name: &str) -> Option<String> {
+    if name.starts_with('/') {
+        return series::owner(name).ok()?.or_else(|| volume_at(name).ok()?);
+    }
+    manager_of(name).uuid_of(name).ok()?
+}
+
+/// The name of this machine.
+pub fn machine_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
+/// The drives of a VM that may be disks of a volume. `None`: the VM is unfinished.
+fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
+    let Some(vmid) = proxmox::vmid_in(name) else {
+        let mut files = Libvirt.describe(name)?.files;
+        files.retain(|file| file.role == Role::Disk && !is_left_out(file).unwrap_or(false));
+        return Ok(Some(files));
+    };
+    let config = proxmox::read_config(vmid)?;
+    if let Some(task) = Config(&config).reserved_for() {
+        errln!("{name} is left out, since lunfs is {task}");
+        return Ok(None);
+    }
+    let mut files = proxmox::files(&config)?;
+    files.retain(|file| file.role != Role::Medium && !file.is_excluded);
+    Ok(Some(files))
+}
+
+/// Why a VM with these drives is not this machine's to work on, if so.
+fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<String>> {
+    let mut is_standby = true;
+    let mut is_written = false;
+    let mut machine = None;
+    for drive in drives {
+        let (disk, _) = series::find(&drive.find()?)?;
+        is_standby &= disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica);
+        machine = machine.or(points::last(&disk)?.and_then(|point| point.machine));
+        // A shared disk may have other writers than its VM.
+        let found = disk.call(request::Disk { path: disk.path(), space: false })?;
+        is_written |= found.writer.is_some() && !found.multi_writer;
+    }
+    let is_replication = *kind == Routine::Replication;
+    if is_standby && is_replication {
+        return Ok(Some("its disks are replicas".into()));
+    }
+    // Several machines of libvirt may have a definition of one domain, and outdated local state.
+    let other = machine.filter(|machine| is_replication && *machine != machine_name());
+    let why = match other {
+        _ if is_written => Some("it runs on another machine".into()),
+        Some(machine) => Some(format!("{machine} has sent it last; --domain sends it from here")),
+        None => None,
+    };
+    let is_in_doubt = why.is_some() && proxmox::vmid_in(name).is_none() && Libvirt.is_off(name)?;
+    Ok(why.filter(|_| is_in_doubt))
+}
+
+/// Whether a run over all VMs works on this one. After an error it does, and fails for that VM.
+fn is_due(name: &str, kind: &Routine, may_be_stopped: bool) -> bool {
+    let Ok(drives) = drives_of(name) else { return true };
+    let Some(mut drives) = drives else { return false };
+    drives.retain(belongs_on_volume);
+    if drives.is_empty() {
+        errln!("{name} has no disk on a lunfs volume, and is left out");
+        return false;
+    }
+    let why = may_be_stopped.then(|| why_left_out(name, &drives, kind).ok()?).flatten();
+    why.inspect(|why| errln!("{name} is left out, since {why}")).is_none()
+}
+
+impl Subject {
+    fn of_disks(disks: Vec<PathBuf>) -> Subject {
+        let absolute = |_| location::absolute(&resolve::name(&disks[0]));
+        let name = series::find(&disks[0]).map_or_else(absolute, |(_, name)| name);
+        Subject { name, contents: Contents::Disks(disks) }
+    }
+
+    /// Finds its disks.
+    pub fn source(&self) -> Result<Source> {
+        match &self.contents {
+            Contents::Disks(disks) => Source::of_disks(disks),
+            Contents::Vm(_) => Source::of_vm(&self.name),
+            Contents::Unknown(why) => Err(refusal!(Failed, "{why}")),
+        }
+    }
+
+    /// The mount of its first disk, or of the place where that should be.
+    fn mount(&self) -> Option<Mount> {
+        match self.source() {
+            Ok(source) => Some(source.disks[0].mount.clone()),
+            Err(_) if self.name.starts_with('/') => {
+                Some(resolve::as_written(decode(&self.name).as_ref()).ok()??.mount)
+            }
+            Err(_) => None,
+        }
+    }
+}
+
+impl Subjects {
+    /// Finds the subjects of a routine that writes to `target`.
+    pub fn of(selection: &Selection, kind: Routine, target: String) -> Subjects {
+        let mut subjects = Subjects { all: Vec::new(), listed: Vec::new(), kind, target };
+        let mut disks = Vec::new();
+        for path in &selection.disks {
+            match resolve::target(path) {
+                Ok(Target::Directory(dir)) => subjects.add_directory(path, &dir),
+                // Its attempt reports the error.
+                Ok(Target::File(_)) | Err(_) => disks.push(path.clone()),
+            }
+        }
+        let groups = disks.chunks(if selection.each { 1 } else { disks.len().max(1) });
+        subjects.all.splice(..0, groups.map(|disks| Subject::of_disks(disks.into())));
+        let mut names = BTreeSet::new();
+        subjects.all.retain(|subject| names.insert(subject.name.clone()));
+        subjects.add_vms(selection);
+        subjects
+    }
+
+    fn add_vms(&mut self, selection: &Selection) {
+        let mut names = BTreeSet::from_iter(selection.domain.iter().cloned());
+        names.extend(selection.vmid.iter().copied().map(proxmox::name_of));
+        let is_excepted = |name: &String| {
+            let id = proxmox::vmid_in(name).map(|vmid| vmid.to_string());
+            selection.except.iter().any(|other| other == name || Some(other) == id.as_ref())
+        };
+        let kind = self.kind.clone();
+        let is_wanted =
+            |name: &String| !is_excepted(name) && is_due(name, &kind, selection.all_vms);
+        let is_listing = selection.running_domains || selection.all_vms;
+        let is_node = proxmox::is_node();
+        if is_listing && (!is_node || libvirt::has_run()) {
+            let listed = Libvirt.list(!selection.all_vms);
+            let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
+            self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
+        }
+        if is_listing && is_node {
+            let listed = Proxmox.list(!selection.all_vms);
+            let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
+            self.add_list(PROXMOX_VMS.into(), listed.err().map(|why| format!("{why:#}")));
+        }
+        names.retain(|name| !is_excepted(name));
+        let subject = |name: String| Subject { contents: Contents::Vm(owner_of(&name)), name };
+        self.all.extend(names.into_iter().map(subject));
+    }
+
+    fn add_list(&mut self, name: String, failure: Option<String>) {
+        match failure {
+            Some(why) => self.all.push(Subject { name, contents: Contents::Unknown(why) }),
+            None => self.listed.push(name),
+        }
+    }
+
+    /// Adds a subject for each disk below a directory, and one for those that may be missing.
+    fn add_directory(&mut self, path: &Path, dir: &Directory) {
+        let (mut disks, failure) = match list::to_back_up(dir) {
+            Ok((disks, false)) => (disks, Some("not all of its disks can be listed".into())),
+            Ok((disks, true)) if disks.is_empty() => (disks, Some("it has no disks".into())),
+            Ok((disks, true)) => (disks, None),
+            Err(why) => (BTreeSet::new(), Some(format!("{why:#}"))),
+        };
+        if self.kind == Routine::Replication {
+            // Two sites may replicate to each other.
+            let is_replica = |path| {
+                anyhow::Ok(
+                    series::find(path)?
+                        .0
+                        .history()?
+                        .role
+                        .is_some_and(|role| role.kind == RoleKind::Replica),
+                )
+            };
+            disks =
+                disks.iter().filter(|path| !is_replica(path).unwrap_or(false)).cloned().collect();
+        }
+        // A failure costs only these warnings.
+        for image in list::plain_images(dir).unwrap_or_default() {
+            errln!(
+                "{} is a plain file, and is left out: `lunfs disk convert` makes it a disk",
+                encode(image)
+            );
+        }
+        self.all.extend(disks.into_iter().map(|disk| Subject::of_disks(vec![disk])));
+        self.add_list(location::absolute(path), failure);
+    }
+
+    /// What identifies the expectation of a subject.
+    pub fn key(&self, subject: &Subject) -> watchlist::Subject {
+        let uuid = match &subject.contents {
+            Contents::Vm(uuid) => uuid.clone().unwrap_or_default(),
+            _ => String::new(),
+        };
+        watchlist::Subject { uuid, ..self.key_of_name(&subject.name) }
+    }
+
+    fn key_of_name(&self, name: &str) -> watchlist::Subject {
+        let (kind, target) = (self.kind.clone(), self.target.clone());
+        watchlist::Subject { kind, name: name.into(), target, uuid: String::new() }
+    }
+
+    /// Expects all subjects, and no longer what has stood for unknown ones.
+    pub fn expect(&self, lists: &mut Expectations, limit: Limit) -> Result<()> {
+        let expect =
+            |subject: &Subject| lists.expect(&self.key(subject), limit, &|| subject.mount());
+        let mut results = Vec::from_iter(self.all.iter().map(expect));
+        for name in &self.listed {
+            let found = lists.of_subject(&self.key_of_name(name)).into_iter();
+            results.extend(found.map(|found| lists.forget(&found.subject).map(drop)));
+        }
+        results.into_iter().collect()
+    }
+}

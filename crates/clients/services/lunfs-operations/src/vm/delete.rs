@@ -1,0 +1,231 @@
+//! `lunfs vm delete`: removes a stopped domain with what only it uses.
+//!
+//! ```text
+//! plan -> confirm -> plan again -> leave HA -> delete the files -> expectations -> undefine
+//! ```
+//!
+//! Invariants:
+//! - It deletes no file that its plan has not listed, and none that another VM is known to use.
+//! - The definition goes last, so a command that was interrupted can be repeated.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use lunfs_api::ErrorKind;
+use lunfs_api::watchlist::{Routine, Subject};
+use lunfs_cli::vm::DeleteVm;
+use lunfs_cli::vm_output::{DeletedVm, KeptFile};
+use lunfs_client::disk::Disk;
+use lunfs_client::failure::{failure_of, require};
+use lunfs_client::terminal::out::{self, outln};
+use lunfs_disks::backing::{self, Change};
+use lunfs_disks::delete::{self, Deletion};
+use lunfs_disks::expected::Expectations;
+use lunfs_ha::admin::workloads;
+use lunfs_paths::resolve;
+use lunfs_rules::disk_state::Operation;
+use lunfs_sys::text::{decode, encode};
+use lunfs_vm::census::Users;
+use lunfs_vm::libvirt::{Domain, TpmState, Xml};
+use lunfs_vm::proxmox::Task;
+use lunfs_vm::{Attachment, File, Role, existing};
+
+use super::managed::Managed;
+use super::snapshots::is_shared;
+
+/// A larger file is no definition.
+const DEFINITION_MAX: u64 = 1 << 20;
+
+/// Why a file stays. `None`: it is deleted. Fails if it should be, and cannot be now.
+fn why_kept(file: &File, path: &Path, users: &Users) -> Result<Option<String>> {
+    if let Some(user) = users.user_of(path)? {
+        return Ok(Some(format!("{user} uses it")));
+    }
+    if !file.is_written && !file.role.is_state() {
+        return Ok(Some("the VM only reads it".into()));
+    }
+    if file.on_volume()?.is_none() {
+        let is_state = file.role.is_state() && path.is_file();
+        return Ok((!is_state).then(|| "it is on no volume".into()));
+    }
+    if file.path().is_none() {
+        return Ok(Some("it has an export that you have set up".into()));
+    }
+    // A user who owns the directory may have put a link there.
+    resolve::file_to_change(&lunfs_paths::series::real(&file.find()?)?)?;
+    let disk = Disk::named(path)?;
+    let history = disk.find_history()?;
+    if let Some(role) = history.as_ref().and_then(|history| history.role.as_ref()) {
+        return Ok(Some(format!("its role is {}", role.kind)));
+    }
+    if is_shared(&disk)? {
+        return Ok(Some("it is shared".into()));
+    }
+    match backing::ensure_unneeded(&disk, Change::Removal) {
+        Err(why) if failure_of(&why).kind == ErrorKind::Busy => {
+            return Ok(Some("a qcow2 image beside it needs it".into()));
+        }
+        checked => checked?,
+    }
+    // For a plain file, that is the only question about its users.
+    let operation = if history.is_some() { Operation::Delete } else { Operation::Start };
+    disk.check(operation).map(|()| None)
+}
+
+/// The copies of its definition that an import or a restore has written beside its disks.
+fn stored_definitions(managed: &Managed) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for (_, disk) in managed.drives()?.iter().filter(|(file, _)| file.is_written) {
+        let dir = PathBuf::from(decode(&disk.shown())).with_file_name("");
+        for stem in [managed.vm.name.as_ref(), dir.file_name().unwrap_or_default()] {
+            let path = dir.join(stem).with_added_extension("xml");
+            let is_small = |found: fs::Metadata| found.is_file() && found.len() < DEFINITION_MAX;
+            let text =
+                path.symlink_metadata().is_ok_and(is_small).then(|| fs::read_to_string(&path));
+            // A file that cannot be read as its definition stays.
+            let uuid = text.and_then(|text| Some(Xml::parse(&text.ok()?).ok()?.uuid()));
+            all.extend((uuid.is_some() && uuid == managed.vm.uuid).then(|| encode(path)));
+        }
+    }
+    Ok(all)
+}
+
+/// The routines that are expected of a VM.
+fn expected(managed: &Managed, lists: &Expectations) -> Vec<Subject> {
+    let of_kind = |kind| {
+        let uuid = managed.vm.uuid.clone().unwrap_or_default();
+        lists.of_subject(&Subject {
+            kind,
+            name: managed.vm.name.clone(),
+            uuid,
+            target: String::new(),
+        })
+    };
+    let all = [Routine::Backup, Routine::Replication].into_iter().flat_map(of_kind);
+    all.map(|found| found.subject).collect()
+}
+
+fn plan(managed: &Managed) -> Result<DeletedVm> {
+    managed.ensure_stopped()?;
+    let others = managed.others()?;
+    let mut plan = DeletedVm {
+        name: managed.vm.name.clone(),
+        ha: managed.ha.is_some(),
+        expected: expected(managed, &Expectations::read()),
+        machines: others.machines.into_iter().collect(),
+        ..DeletedVm::default()
+    };
+    let mut files = Vec::from_iter(managed.files().filter(|file| file.role != Role::Other));
+    files.sort_by_key(|file| file.role.is_state());
+    // A disk that is encrypted with the keys of the TPM would be lost with those.
+    let mut needs_state = None;
+    for file in files {
+        let (path, why) = match (file.existing()?, &file.attachment) {
+            (Some(path), _) => {
+                let why = why_kept(file, &path, &others.users).with_context(|| encode(&path))?;
+                (encode(path), why)
+            }
+            (None, Attachment::Device(name)) => (name.clone(), Some("it is no file".into())),
+            (None, _) => continue,
+        };
+        if file.is_written && why.is_some() {
+            needs_state = Some(format!("the guest on {path} may need it"));
+        }
+        match why.or(needs_state.clone().filter(|_| file.role.is_state())) {
+            Some(why) => plan.kept.push(KeptFile { path, why }),
+            None => plan.files.push(path),
+        }
+    }
+    if needs_state.is_none() {
+        plan.files.extend(stored_definitions(managed)?);
+    }
+    // A domain may name a file twice.
+    plan.files.retain(|path| plan.kept.iter().all(|kept| kept.path != *path));
+    plan.files.sort();
+    plan.files.dedup();
+    Ok(plan)
+}
+
+fn describe(plan: &DeletedVm) -> Vec<String> {
+    let mut lines = vec![format!("delete  the VM {}", plan.name)];
+    lines.extend(
+        plan.files.iter().map(|path| format!("delete  {path}, with its snapshots if it has any")),
+    );
+    lines.extend(plan.ha.then(|| "delete  its entry in HA".into()));
+    lines.extend(
+        plan.expected
+            .iter()
+            .map(|subject| format!("delete  the expectation of its {}", subject.kind)),
+    );
+    lines.extend(plan.kept.iter().map(|KeptFile { path, why }| format!("keep    {path}: {why}")));
+    // Not this command again: by then, the paths of the VM may belong to new files.
+    let undefine = Domain::undefine_command(&plan.name);
+    for machine in &plan.machines {
+        lines.push(format!("keep    its definition on {machine}: run `{undefine}` there"));
+    }
+    lines.push("keep    its backups and its replicas".into());
+    lines
+}
+
+fn delete_file(path: &Path) -> Result<()> {
+    if resolve::on_volume(path)?.is_some() && Disk::named(path)?.find_history()?.is_some() {
+        return delete::disk(path, Deletion { if_no_snapshots: false, is_forced: false }).map(drop);
+    }
+    Ok(fs::remove_file(path)?)
+}
+
+fn carry_out(managed: &Managed, plan: &DeletedVm) -> Result<()> {
+    let name = &plan.name;
+    // First: after a crash in between, no agent starts a VM that lacks files.
+    managed.ha.iter().try_for_each(|site| workloads::remove(site, name).map(drop))?;
+    // Disks first: a guest that has started meanwhile has them open, and so keeps its state too.
+    let mut paths = Vec::from_iter(plan.files.iter().map(|path| PathBuf::from(decode(path))));
+    let is_state = |path: &PathBuf| {
+        let mut state = managed.files().filter(|file| file.role.is_state());
+        state.any(|file| file.existing().is_ok_and(|found| found.as_ref() == Some(path)))
+    };
+    // libvirt would delete all that is in a directory of a TPM, also files that are not its state.
+    let keeps_tpm = match Xml::parse(&managed.vm.definition)?.tpm_state() {
+        Some(TpmState::Local(path)) => {
+            existing(path.as_ref())?.is_some_and(|real| !paths.contains(&real))
+        }
+        other => other.is_some(),
+    };
+    paths.sort_by_cached_key(is_state);
+    for path in &paths {
+        delete_file(path).with_context(|| format!("cannot delete {}", encode(path)))?;
+    }
+    let mut lists = Expectations::read();
+    plan.expected.iter().try_for_each(|subject| lists.forget_exactly(subject))?;
+    Domain::named(name).undefine(keeps_tpm)?;
+    super::remove_own_directories(name, &paths);
+    Ok(())
+}
+
+/// Runs the command.
+pub fn run(DeleteVm { vm, consent }: &DeleteVm, json: bool) -> Result<()> {
+    let untouched = || format!("{vm} was not deleted");
+    let mut managed = Managed::open(vm, Task::Delete)?;
+    let mut listed = plan(&managed).with_context(untouched)?;
+    if !json {
+        describe(&listed).iter().for_each(|line| outln!("{line}"));
+    }
+    if consent.is_given(&format!("Delete {vm}?"))? {
+        if !consent.yes {
+            managed = Managed::open(vm, Task::Delete)?;
+            let now = plan(&managed).with_context(untouched)?;
+            require!(now.files == listed.files, Busy, "{vm} has just changed; nothing was done");
+        }
+        carry_out(&managed, &listed)
+            .with_context(|| format!("{vm} may be partly deleted; repeat the command"))?;
+        listed.deleted = true;
+        if !json {
+            outln!("{vm} is deleted");
+        }
+    }
+    if json {
+        out::json(listed);
+    }
+    Ok(())
+}
