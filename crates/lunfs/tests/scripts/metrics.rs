@@ -43,7 +43,7 @@ fn alerts_dashboard_and_manual_name_only_series_that_exist() {
         let existing = names_in(&printed);
         for text in [ALERTS, DASHBOARD, MANUAL] {
             let named = names_in(text);
-            assert!(named.len() > 10 && named.is_subset(&existing), "{:?}", &named - &existing);
+            assert!(named.len() > 5 && named.is_subset(&existing), "{:?}", &named - &existing);
         }
         let types: String = printed.lines().filter(|line| line.starts_with("# TYPE")).collect();
         assert_eq!(&names_in(&types) - &names_in(MANUAL), BTreeSet::new(), "not in the manual");

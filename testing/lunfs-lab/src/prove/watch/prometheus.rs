@@ -20,7 +20,7 @@ use crate::prove::{Measurement, Params, TIMEOUT, wait_until};
 const VARIABLES: [(&str, &str); 4] =
     [("$instance", ".*"), ("$mountpoint", ".*"), ("$__rate_interval", "1m"), ("$__range", "1h")];
 /// The alerts of a host that was killed and taken over.
-const EXPECTED_ALERTS: [&str; 3] = ["LunfsCritical", "LunfsMountDown", "LunfsTakeover"];
+const EXPECTED_ALERTS: [&str; 2] = ["LunfsCritical", "LunfsTakeover"];
 
 fn shipped(name: &str) -> PathBuf {
     root().join("packaging/monitoring").join(name)
@@ -43,7 +43,7 @@ pub fn run(params: &Params) -> Result<Measurement> {
     ensure!(early.is_empty(), "a healthy volume raises alerts: {early:?}");
     b.kill();
     prometheus.wait_for(r#"lunfs_mount_state{state="dead"} == 1"#)?;
-    prometheus.wait_for(r#"ALERTS{alertname="LunfsMountDown",alertstate="firing"}"#)?;
+    prometheus.wait_for(r#"ALERTS{alertname="LunfsCritical",code="dead_mount",alertstate="firing"}"#)?;
     let raised = prometheus.query("ALERTS")?;
     let raised: BTreeSet<_> =
         raised.iter().filter_map(|it| it["metric"]["alertname"].as_str()).collect();
