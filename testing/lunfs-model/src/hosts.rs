@@ -28,6 +28,7 @@ mod land;
 mod lock_task;
 mod merged;
 mod numbers;
+mod sent;
 mod slot_task;
 mod state;
 mod symmetry;
@@ -37,7 +38,8 @@ use stateright::{Model, Property};
 
 pub use compare::{Comparison, compare};
 pub use completion::Delivery;
-pub use merged::{ClaimWrite, Granularity, LockWrite, Sent};
+pub use merged::Granularity;
+pub use sent::{ClaimWrite, LockWrite, Sent};
 use state::{
     Author, ClaimTask, Flight, Journal, LOCKS, LockTask, Op, Process, ProtectedBlock, SLOTS, Stage,
 };

@@ -9,6 +9,7 @@ mod advice;
 mod crates;
 mod documents;
 mod events;
+mod habits;
 mod layers;
 mod owners;
 mod parameters;
@@ -16,7 +17,6 @@ mod refusals;
 mod skips;
 mod sources;
 mod terms;
-mod tuples;
 
 use std::fmt;
 
@@ -67,7 +67,7 @@ const RULES: &[fn(&[File]) -> Vec<Finding>] = &[
     sources::check,
     sources::stale_exceptions,
     parameters::check,
-    tuples::check,
+    habits::check,
     refusals::check,
     advice::check,
     skips::check,

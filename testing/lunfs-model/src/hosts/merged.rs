@@ -32,7 +32,8 @@
 use lunfs_core::claim::{RecoveryStep, STEPS, Verdict};
 
 use super::completion::Delivery;
-use super::state::{Author, ClaimTask, Flight, LOCKS, LockTask, Op, Process, Stage, State};
+use super::sent::Sent;
+use super::state::{Author, ClaimTask, Flight, LockTask, Op, Process, State};
 use super::{Action, Fence, Hosts, Task};
 use crate::image::HostId;
 
@@ -48,119 +49,12 @@ pub enum Granularity {
     Merged,
 }
 
-/// The writes that a process submitted just before it exited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
-pub struct Sent {
-    /// Checkpoint writes, by lock.
-    pub checkpoints: [bool; LOCKS],
-    /// A compare-and-write of a lock.
-    pub lock: Option<LockWrite>,
-    /// A compare-and-write of a dead host's slot.
-    pub claim: Option<ClaimWrite>,
-    /// The compare-and-write that frees its own slot.
-    pub leaves: bool,
-}
-
-/// A compare-and-write of a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum LockWrite {
-    /// Acquires the lock.
-    Acquire(u8),
-    /// Releases or transfers the lock.
-    Release(u8, Option<HostId>),
-}
-
-/// A compare-and-write of the slot of a dead host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ClaimWrite {
-    /// Claims the slot.
-    Claim(u8),
-    /// Frees the slot.
-    Free,
-}
-
 impl Hosts {
     /// Are steps merged in this state?
     pub fn merges(&self, state: &State) -> bool {
         self.granularity == Granularity::Merged
             && !self.power
             && !(self.completion_faults && state.faults > 0)
-    }
-
-    /// All combinations of writes that an exiting process may have submitted.
-    pub fn may_have_sent(&self, state: &State, at: usize) -> Vec<Sent> {
-        let mut all = vec![Sent::default()];
-        let process = &state.processes[at];
-        if !self.merges(state) || !process.is_admitted || process.leaving.is_some() {
-            return all;
-        }
-        let mut widen = |choices: Vec<Box<dyn Fn(Sent) -> Sent>>| {
-            let wider = all.iter().flat_map(|sent| choices.iter().map(|choice| choice(*sent)));
-            let wider: Vec<Sent> = wider.collect();
-            all.extend(wider);
-        };
-        let may_leave = self.leaves || process.me.slot >= self.hosts;
-        if may_leave && process.is_leavable() && process.kept_claim.is_none() {
-            widen(vec![Box::new(|sent| Sent { leaves: true, ..sent })]);
-            // A leaving host submits nothing else; such combinations are removed below.
-        }
-        let mut choices: Vec<Box<dyn Fn(Sent) -> Sent>> = Vec::new();
-        if process.lock_task == LockTask::Idle {
-            for of_lock in self.lock_writes(state, process) {
-                choices.push(Box::new(move |sent| Sent { lock: Some(of_lock), ..sent }));
-            }
-        }
-        widen(choices);
-        for lock in self.locks() {
-            if process.holds[lock as usize].is_some_and(|held| held.stage == Stage::Committed) {
-                widen(vec![Box::new(move |mut sent| {
-                    sent.checkpoints[lock as usize] = true;
-                    sent
-                })]);
-            }
-        }
-        let claim_writes = self.claim_writes(state, at).into_iter();
-        let choices = claim_writes.map(|of_claim| {
-            let choice = move |sent| Sent { claim: Some(of_claim), ..sent };
-            Box::new(choice) as Box<dyn Fn(Sent) -> Sent>
-        });
-        widen(choices.collect());
-        all.retain(|sent| !sent.leaves || *sent == Sent { leaves: true, ..Sent::default() });
-        all
-    }
-
-    fn lock_writes(&self, state: &State, process: &Process) -> Vec<LockWrite> {
-        let mut all = Vec::new();
-        for lock in self.locks() {
-            match process.holds[lock as usize] {
-                None => all.push(LockWrite::Acquire(lock)),
-                Some(held) if held.stage == Stage::Clean => {
-                    all.extend(state.recipients(process.me).map(|to| LockWrite::Release(lock, to)));
-                }
-                Some(_) => {}
-            }
-        }
-        all
-    }
-
-    fn claim_writes(&self, state: &State, at: usize) -> Vec<ClaimWrite> {
-        let process = &state.processes[at];
-        match process.claim_task {
-            ClaimTask::Idle => {
-                let others = (0..self.slots).filter(|slot| *slot != process.me.slot);
-                let may_claim = |slot: &u8| match state.verdict(at, *slot, self) {
-                    Verdict::Ignore => false,
-                    Verdict::Claim => true,
-                    Verdict::FenceThenClaim => self.is_fenced(state, *slot),
-                };
-                others.filter(may_claim).map(ClaimWrite::Claim).collect()
-            }
-            ClaimTask::Working { .. } if state.has_replayed(at) => vec![ClaimWrite::Free],
-            ClaimTask::Working { .. }
-            | ClaimTask::Fencing { .. }
-            | ClaimTask::Claiming { .. }
-            | ClaimTask::Ending { .. } => Vec::new(),
-        }
     }
 
     /// Whether a fence of this slot would be confirmed without stopping a process.
@@ -171,42 +65,8 @@ impl Hosts {
         }
     }
 
-    /// Submits the writes in `sent` and ends the process.
-    pub fn send_and_stop(&self, state: &mut State, me: HostId, sent: Sent) -> Option<()> {
-        self.send_last(state, me, sent)?;
-        state.stop(state.at(me)?);
-        Some(())
-    }
-
-    /// Submits the writes in `sent` without waiting for them.
-    pub fn send_last(&self, state: &mut State, me: HostId, sent: Sent) -> Option<()> {
-        let at = state.at(me)?;
-        match sent.lock {
-            None => {}
-            Some(LockWrite::Acquire(lock)) => {
-                state.acquire(at, lock as usize)?;
-                if state.processes[at].lock_task == LockTask::Idle {
-                    return None;
-                }
-            }
-            Some(LockWrite::Release(lock, to)) => state.release(at, lock as usize, to)?,
-        }
-        for lock in (0..LOCKS).filter(|lock| sent.checkpoints[*lock]) {
-            state.checkpoint(at, lock)?;
-        }
-        match sent.claim {
-            None => {}
-            Some(ClaimWrite::Claim(slot)) => self.send_claim(state, me, slot)?,
-            Some(ClaimWrite::Free) => self.advance_takeover(state, me)?,
-        }
-        if sent.leaves {
-            let at = state.at(me)?;
-            state.leave(at)?;
-        }
-        Some(())
-    }
-
-    fn send_claim(&self, state: &mut State, me: HostId, slot: u8) -> Option<()> {
+    /// Submits the claim of a slot, after the fence if that comes first.
+    pub fn send_claim(&self, state: &mut State, me: HostId, slot: u8) -> Option<()> {
         let seen = state.slots[slot as usize];
         if state.verdict(state.at(me)?, slot, self) == Verdict::FenceThenClaim
             && !state.fence(seen.host(), self)
@@ -366,21 +226,6 @@ impl Process {
 }
 
 impl State {
-    /// The possible recipients of a lock: none, or another live host.
-    pub fn recipients(&self, me: HostId) -> impl Iterator<Item = Option<HostId>> {
-        let others = self.slots.into_iter().filter(move |slot| slot.slot != me.slot);
-        let others = others.filter(|slot| slot.status == crate::image::SlotState::Live);
-        std::iter::once(None).chain(others.map(|slot| Some(slot.host())))
-    }
-
-    /// Whether the replay has finished.
-    fn has_replayed(&self, at: usize) -> bool {
-        let process = &self.processes[at];
-        matches!(process.claim_task, ClaimTask::Working { step, left, .. }
-            if STEPS[usize::from(step)] == RecoveryStep::Replay && left == [false; LOCKS])
-            && !self.replays(process.me)
-    }
-
     fn land_checkpoint(&mut self, me: HostId, lock: usize) {
         let is_checkpoint = |flight: &Flight| match flight {
             Flight::Checkpoint { by, lock: of, .. } => *by == me && *of as usize == lock,

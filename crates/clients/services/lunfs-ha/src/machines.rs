@@ -1,5 +1,7 @@
-//! The reports and rosters of all machines, of which only those are read again that may have
-//! changed.
+//! An agent's copy of the reports and rosters of all machines.
+//!
+//! Reading all of them in each round would load the LUN. A mount announces in its heartbeat that it
+//! has written a record, so the agent reads again only what those mounts may have written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,31 +39,39 @@ pub fn are_changes_announced(lease: &Lease) -> bool {
     !lease.mounts.is_empty() && lease.mounts.iter().all(|peer| peer.record_changes.is_some())
 }
 
-/// Reads all records of a kind, except those that `is_current`. Returns whether it has left out
-/// a damaged one, which its writer replaces.
+/// Brings `known` up to date: reads the records that are new or `outdated`, and drops those that
+/// are gone. Returns whether it has left out an unreadable one, which its writer replaces.
 fn refresh<T: Stored>(
     site: &Site,
     known: &mut BTreeMap<String, T>,
-    is_current: impl Fn(&str, &T) -> bool,
+    outdated: &BTreeSet<String>,
 ) -> Result<bool> {
-    let (mut all, mut count) = (BTreeMap::new(), 0);
-    if let Some(records) = site.find::<T>()? {
-        for name in records.names()? {
-            let kept = known.remove(&name).filter(|record| is_current(&name, record));
-            all.extend(kept.or_else(|| records.read(&name).ok()).map(|record| (name, record)));
-            count += 1;
+    let Some(records) = site.find::<T>()? else {
+        known.clear();
+        return Ok(false);
+    };
+    let names = BTreeSet::from_iter(records.names()?);
+    known.retain(|name, _| names.contains(name) && !outdated.contains(name));
+    let mut has_gaps = false;
+    for name in names {
+        if known.contains_key(&name) {
+            continue;
+        }
+        if let Ok(record) = records.read(&name) {
+            known.insert(name, record);
+        } else {
+            has_gaps = true;
         }
     }
-    *known = all;
-    Ok(known.len() < count)
+    Ok(has_gaps)
 }
 
 impl Machines {
     /// Reads all records.
     pub fn read(&mut self, site: &Site) -> Result<()> {
-        self.has_gaps = refresh(site, &mut self.reports, |_, _| false)?;
-        self.has_gaps |= refresh(site, &mut self.rosters, |_, _| false)?;
-        Ok(())
+        let reports = self.reports.keys().cloned().collect();
+        let rosters = self.rosters.keys().cloned().collect();
+        self.read_again(site, &reports, &rosters)
     }
 
     /// Reads the records that these mounts may have written, and those that are missing.
@@ -71,15 +81,38 @@ impl Machines {
         writers: &BTreeSet<MountId>,
         lease: &Lease,
     ) -> Result<()> {
+        let reports = self.reports_of(writers, lease);
+        // A roster has the name of its writer's slot.
+        let rosters = writers.iter().map(|mount| mount.slot.to_string()).collect();
+        self.read_again(site, &reports, &rosters)
+    }
+
+    /// The names of the reports that these mounts may have written.
+    fn reports_of(&self, writers: &BTreeSet<MountId>, lease: &Lease) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for (name, report) in &self.reports {
+            if writers.contains(&report.mount) {
+                names.insert(name.clone());
+            }
+        }
         // A mount may have replaced the report of an earlier one, or of a namesake.
-        let peers = lease.mounts.iter().filter(|peer| writers.contains(&mount_of_peer(peer)));
-        let hosts = peers.flat_map(|peer| [peer.host.clone(), alias_of(&peer.host, peer.slot)]);
-        let names: BTreeSet<_> = hosts.map(|host| report_of(&host)).collect();
-        let is_current =
-            |name: &str, report: &Report| !names.contains(name) && !writers.contains(&report.mount);
-        self.has_gaps = refresh(site, &mut self.reports, is_current)?;
-        let is_written = |name: &str| writers.iter().any(|mount| mount.slot.to_string() == name);
-        self.has_gaps |= refresh(site, &mut self.rosters, |name, _| !is_written(name))?;
+        for peer in &lease.mounts {
+            if writers.contains(&mount_of_peer(peer)) {
+                names.insert(report_of(&peer.host));
+                names.insert(report_of(&alias_of(&peer.host, peer.slot)));
+            }
+        }
+        names
+    }
+
+    fn read_again(
+        &mut self,
+        site: &Site,
+        reports: &BTreeSet<String>,
+        rosters: &BTreeSet<String>,
+    ) -> Result<()> {
+        self.has_gaps = refresh(site, &mut self.reports, reports)?;
+        self.has_gaps |= refresh(site, &mut self.rosters, rosters)?;
         Ok(())
     }
 
@@ -96,9 +129,12 @@ impl Machines {
         for report in &mut view.reports {
             let peer = lease.mounts.iter().find(|peer| mount_of_peer(peer) == report.mount);
             let Some(Peer { load: Some(load), silence_ms, .. }) = peer else { continue };
+            // The load belongs to one report, and a newer report has newer figures.
             if load.report_ms == report.time_ms {
-                (report.free, report.pressure) = (load.free, load.pressure.into());
+                report.free = load.free;
+                report.pressure = load.pressure.into();
             }
+            // An agent that announces its load lives as long as its host sends heartbeats.
             report.time_ms = view.now_ms.saturating_sub(*silence_ms);
         }
     }
