@@ -104,16 +104,6 @@ const SLICES: &[Slice] = &[
 /// Runs after the others and alone: its emulated guests take all processors.
 const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), planned: 40 };
 
-/// Too long for `--deep`, with the build of their tools. They run in a soak.
-const LONG_SLICES: &[Slice] = &[
-    Slice { scenario: "posix", rounds: None, planned: 40 },
-    Slice { scenario: "fsx", rounds: None, planned: 30 },
-    Slice { scenario: "lifecycle", rounds: Some(300), planned: 180 },
-    Slice { scenario: "tools", rounds: None, planned: 180 },
-    Slice { scenario: "copy-tree", rounds: None, planned: 60 },
-    Slice { scenario: "san-solo", rounds: None, planned: 240 },
-];
-
 /// The time planned for all slices together, in seconds.
 const SLICES_PLANNED: u64 = 190;
 
@@ -182,18 +172,13 @@ pub fn deep_slices() -> impl Iterator<Item = &'static Slice> {
     SLICES.iter().chain([&LAST_SLICE])
 }
 
-/// The slices of `--deep`, and the longer ones.
-pub fn all_slices() -> impl Iterator<Item = &'static Slice> {
-    deep_slices().chain(LONG_SLICES)
-}
-
 impl Slice {
     fn name(&self) -> String {
         format!("prove {}", self.scenario)
     }
 
     /// The arguments of xtask that run it.
-    pub fn arguments(&self) -> String {
+    fn arguments(&self) -> String {
         let rounds = self.rounds.map(|rounds| format!(" --rounds {rounds}")).unwrap_or_default();
         format!("{} --slice{rounds}", self.name())
     }

@@ -41,23 +41,9 @@ const INPUT_TIMEOUT_SECONDS: u64 = 60;
 /// Maximum input length: more than a block, and than any seed.
 const LENGTH_MAX: u64 = 6000;
 
-/// The result of fuzzing one target.
-pub struct Run {
-    /// Inputs that were run.
-    pub executions: u64,
-    /// Inputs that failed.
-    pub findings: u64,
-}
-
 /// Runs the selected targets; fails if any has a finding.
 pub fn run(options: &Options) -> Result<TaskResult> {
-    let runs = fuzz(options.target.as_deref(), options.seconds, options.seed)?;
-    let is_good = runs.iter().all(|run| run.findings == 0);
-    Ok(if is_good { TaskResult::Passed } else { TaskResult::Failed })
-}
-
-/// Builds and runs one target, or all, for `seconds` each.
-pub fn fuzz(only: Option<&str>, seconds: u64, seed: Option<u64>) -> Result<Vec<Run>> {
+    let only = options.target.as_deref();
     let names = targets()?;
     let chosen: Vec<String> =
         names.iter().filter(|name| only.is_none_or(|only| only == *name)).cloned().collect();
@@ -65,7 +51,13 @@ pub fn fuzz(only: Option<&str>, seconds: u64, seed: Option<u64>) -> Result<Vec<R
         bail!("no such target; there are: {}", names.join(", "));
     }
     build(only)?;
-    chosen.iter().map(|name| run_one(name, seconds, seed)).collect()
+    let mut result = TaskResult::Passed;
+    for name in &chosen {
+        if !passes(name, options.seconds, options.seed)? {
+            result = TaskResult::Failed;
+        }
+    }
+    Ok(result)
 }
 
 /// The names of all targets, sorted.
@@ -97,7 +89,8 @@ pub fn build(only: Option<&str>) -> Result<()> {
     shell::run(&mut build)
 }
 
-fn run_one(name: &str, seconds: u64, seed: Option<u64>) -> Result<Run> {
+/// Runs one target.
+fn passes(name: &str, seconds: u64, seed: Option<u64>) -> Result<bool> {
     let program = folder().join(TARGET_TRIPLE).join("release").join(name);
     let corpus = folder().join("corpus").join(name);
     let findings = folder().join("findings").join(name);
@@ -126,7 +119,7 @@ fn run_one(name: &str, seconds: u64, seed: Option<u64>) -> Result<Run> {
     }
     let executions = executions(&stderr);
     println!("fuzz {name}: {executions} executions in {took:.0} s, {failures} findings");
-    Ok(Run { executions, findings: failures })
+    Ok(failures == 0)
 }
 
 /// Generates the target's seed corpus and returns its directory.

@@ -1,4 +1,4 @@
-//! `kill-group` and `kill-group-loop`: hosts repeatedly die while writing.
+//! `kill-group`: hosts repeatedly die while writing.
 //!
 //! Three hosts run one writer each. A round sends SIGKILL to all processes of one host and measures
 //! the time until a survivor has listed the whole tree and written to every directory. All durable
@@ -26,19 +26,11 @@ const TAKEOVER_PLANNED: Duration = Duration::from_secs(2);
 const CHECK_EVERY: u32 = 10;
 /// A kill right after a checkpoint leaves nothing to replay, so rounds are added until one does.
 const EXTRA_ROUNDS_MAX: u32 = 20;
-const LOOP_BYTES: u64 = 2 << 30;
 
-/// On an image file.
-pub fn on_image(params: &Params) -> Result<Measurement> {
+/// Runs the rounds on an image file.
+pub fn run(params: &Params) -> Result<Measurement> {
     let mut world = World::new("kill-group", params.is_slice)?;
     world.format_image("2G")?;
-    rounds(world, params)
-}
-
-/// On a loop device.
-pub fn on_loop(params: &Params) -> Result<Measurement> {
-    let mut world = World::new("kill-group-loop", params.is_slice)?;
-    world.format_loop(LOOP_BYTES)?;
     rounds(world, params)
 }
 

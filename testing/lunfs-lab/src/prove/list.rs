@@ -5,9 +5,9 @@ use anyhow::Result;
 use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
-    disk_states, disk_verify, disks, enumerate, exhaustive, fuzz, guest, ha, kill_daemon,
-    kill_group, last_release, lifecycle, locks, model, mutations, nbd, package, qemu, readme,
-    reports, san, simulator, stop, suites, tools, torture, vmfs, vmware, watch,
+    disk_states, disk_verify, disks, exhaustive, guest, ha, kill_daemon, kill_group, last_release,
+    lifecycle, locks, nbd, package, qemu, readme, reports, san, stop, suites, tools, torture, vmfs,
+    vmware, watch,
 };
 use crate::released::LAST;
 
@@ -145,14 +145,7 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         about: "kill -9 of one of three hosts costs the others two seconds and no data",
         plan: Plan::takes(6).rounds(kill_group::ROUNDS),
         needs: MOUNTS,
-        run: kill_group::on_image,
-    },
-    Scenario {
-        name: "kill-group-loop",
-        about: "the same on a loop device",
-        plan: Plan::takes(6).rounds(kill_group::ROUNDS),
-        needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Loop],
-        run: kill_group::on_loop,
+        run: kill_group::run,
     },
     Scenario {
         name: "kill-daemon",
@@ -328,34 +321,6 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: watch::page::run,
     },
     Scenario {
-        name: "simulator",
-        about: "2,000 seeds without a finding, each twice with the same trace",
-        plan: Plan::takes(15).rounds(simulator::SEEDS),
-        needs: &[],
-        run: simulator::run,
-    },
-    Scenario {
-        name: "enumerate",
-        about: "operations and pairs of them, crashed at every write, are atomic",
-        plan: Plan::takes(10).whole(720),
-        needs: &[],
-        run: enumerate::run,
-    },
-    Scenario {
-        name: "model",
-        about: "every order of events on small volumes preserves the invariants",
-        plan: Plan::takes(2).whole(60),
-        needs: &[],
-        run: model::run,
-    },
-    Scenario {
-        name: "mutations",
-        about: "a sample of generated mutations of the safety code has no finding",
-        plan: Plan::takes(10).whole(120),
-        needs: &[],
-        run: mutations::run,
-    },
-    Scenario {
         name: "guest-moves",
         about: "a disk moves between volumes under a guest that verifies its writes",
         plan: Plan::takes(4).rounds(guest::moves::ROUNDS),
@@ -466,13 +431,6 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         plan: Plan::takes(5),
         needs: MOUNTS,
         run: ha::habits::run,
-    },
-    Scenario {
-        name: "fuzz",
-        about: "no corruption makes a host panic, loop or expose another file's data",
-        plan: Plan::takes(12).minutes(fuzz::MINUTES),
-        needs: &[],
-        run: fuzz::run,
     },
     Scenario {
         name: "callers",

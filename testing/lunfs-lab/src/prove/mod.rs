@@ -12,10 +12,8 @@ mod disk_sizes;
 mod disk_states;
 mod disk_verify;
 mod disks;
-mod enumerate;
 mod exhaustive;
 pub mod fio;
-mod fuzz;
 pub mod guest;
 mod ha;
 mod holes;
@@ -26,8 +24,6 @@ mod ledger;
 mod lifecycle;
 mod list;
 mod locks;
-mod model;
-mod mutations;
 mod nbd;
 mod package;
 mod plan;
@@ -35,7 +31,6 @@ mod qemu;
 mod readme;
 mod reports;
 pub mod san;
-mod simulator;
 mod stop;
 mod suites;
 mod supervisor;
@@ -49,7 +44,7 @@ pub mod world;
 pub mod writer;
 
 pub use disk_sizes::median;
-use list::scenarios;
+pub use list::scenarios;
 use plan::Length;
 
 use std::time::{Duration, Instant};
@@ -79,17 +74,13 @@ pub struct Options {
     /// Length in minutes, for scenarios that run for a time
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: Option<u32>,
-    /// Run all cases, for scenarios that run a sample
-    #[arg(long, conflicts_with = "slice")]
-    whole: bool,
     /// Fail after this time, building not counted [default: 20, more with the options above]
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
     /// Random seed; printed at the start of every run [default: from the clock; 1 for a slice]
     #[arg(long)]
     seed: Option<u64>,
-    /// Filter by name for `enumerate` (comma-separated), `reports`, `package`, `tutorial`,
-    /// `outages`, `model` and guests
+    /// Filter by name for `reports`, `package`, `tutorial`, `outages` and guests
     #[arg(long)]
     only: Option<String>,
     /// Run the short slice of `cargo xtask test --deep`, with the debug binaries
@@ -111,8 +102,6 @@ pub struct Params {
     pub rounds: Option<u32>,
     /// Overrides the scenario's default length.
     pub minutes: Option<u32>,
-    /// Whether to run all cases instead of a sample.
-    pub is_whole: bool,
     /// Whether to run only a short slice.
     pub is_slice: bool,
     /// Random seed.
@@ -194,8 +183,8 @@ pub fn run(options: &Options) -> Result<TaskResult> {
 
 impl Options {
     fn length(&self) -> Length {
-        let Options { rounds, minutes, whole, .. } = *self;
-        Length { rounds, minutes, tree_mb: self.san.tree_mb, is_whole: whole }
+        let Options { rounds, minutes, .. } = *self;
+        Length { rounds, minutes, tree_mb: self.san.tree_mb }
     }
 
     fn params(&self) -> Params {
@@ -203,7 +192,6 @@ impl Options {
             rounds: self.rounds,
             minutes: self.minutes,
             is_slice: self.slice,
-            is_whole: self.whole,
             seed: self.seed.or(self.slice.then_some(1)).unwrap_or_else(writer::seed_from_clock),
             only: self.only.clone(),
             binary: self.binary.clone(),

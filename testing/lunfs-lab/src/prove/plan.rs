@@ -17,8 +17,6 @@ pub struct Plan {
     minutes: Option<u64>,
     /// The default of `--tree-mb`.
     tree_mb: Option<u64>,
-    /// The planned minutes with `--whole`.
-    whole: Option<u32>,
 }
 
 /// The options of a run that change its length.
@@ -30,15 +28,13 @@ pub struct Length {
     pub minutes: Option<u32>,
     /// `--tree-mb`.
     pub tree_mb: Option<u64>,
-    /// `--whole`.
-    pub is_whole: bool,
 }
 
 impl Plan {
     /// A scenario that takes `planned` minutes with its defaults.
     pub const fn takes(planned: u32) -> Plan {
         assert!(planned <= 15, "a longer run must be an option");
-        Plan { planned, rounds: None, minutes: None, tree_mb: None, whole: None }
+        Plan { planned, rounds: None, minutes: None, tree_mb: None }
     }
 
     /// It has `--rounds`.
@@ -56,18 +52,9 @@ impl Plan {
         Plan { tree_mb: Some(default), ..self }
     }
 
-    /// It has `--whole`, and then takes `planned` minutes.
-    pub const fn whole(self, planned: u32) -> Plan {
-        Plan { whole: Some(planned), ..self }
-    }
-
     /// The limit grows in proportion to each option that exceeds its default.
     pub fn limit(&self, length: Length) -> Result<Duration> {
-        let mut minutes = match (length.is_whole, self.whole) {
-            (false, _) => f64::from(LIMIT_MINUTES),
-            (true, Some(planned)) => f64::from(2 * planned),
-            (true, None) => bail!("this scenario has no --whole"),
-        };
+        let mut minutes = f64::from(LIMIT_MINUTES);
         let asked = [length.rounds.map(u64::from), length.minutes.map(u64::from), length.tree_mb];
         for ((option, default), asked) in self.defaults().into_iter().zip(asked) {
             match (asked, default) {
@@ -84,8 +71,7 @@ impl Plan {
         let defaults = self.defaults().into_iter();
         let options =
             defaults.filter_map(|(option, default)| Some(format!("{option} {}", default?)));
-        let whole = self.whole.map(|planned| format!("--whole: {planned} min"));
-        (format!("{} min", self.planned), options.chain(whole).collect::<Vec<_>>().join(" "))
+        (format!("{} min", self.planned), options.collect::<Vec<_>>().join(" "))
     }
 
     fn defaults(&self) -> [(&'static str, Option<u64>); 3] {
@@ -99,13 +85,12 @@ mod tests {
 
     #[test]
     fn the_limit_follows_the_options_that_a_scenario_has() {
-        let (plan, default) = (Plan::takes(5).rounds(10).minutes(4).whole(90), Length::default());
+        let (plan, default) = (Plan::takes(5).rounds(10).minutes(4), Length::default());
         for (length, minutes) in [
             (default, Some(20)),
             (Length { rounds: Some(1), ..default }, Some(20)),
             (Length { rounds: Some(25), ..default }, Some(50)),
             (Length { rounds: Some(20), minutes: Some(12), ..default }, Some(120)),
-            (Length { is_whole: true, ..default }, Some(180)),
             (Length { tree_mb: Some(1), ..default }, None),
         ] {
             assert_eq!(plan.limit(length).ok().map(|limit| limit.as_secs() / 60), minutes);

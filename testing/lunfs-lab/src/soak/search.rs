@@ -6,13 +6,16 @@ use anyhow::Result;
 use clap::ValueEnum;
 use xtask::jobs::Job;
 use xtask::test::nextest::Tier;
-use xtask::{lab, root, shell, test, tools};
+use xtask::{lab, root, shell, tools};
 
-use crate::prove::{self, world};
+use super::rotation;
+use crate::prove::world;
 use crate::{OPTIMISED, fuzz};
 
 /// A trial that ends by itself hangs if it is this late. It exceeds libFuzzer's limit for an input.
 const OVERRUN_MAX: Duration = Duration::from_secs(75);
+/// More than the limits of a scenario and of its builds, after which it reports what hangs.
+const SCENARIO_MAX: Duration = Duration::from_secs(90 * 60);
 /// With this much time left, the model includes its cases that take minutes.
 const WHOLE_MODEL: Duration = Duration::from_secs(20 * 60);
 /// Generated inputs of a trial, for each target.
@@ -33,12 +36,12 @@ pub enum Search {
     Fuzz,
     /// A sample of mutations of the core and the rules
     Mutations,
-    /// Slices of the scenarios; needs root
-    Scenarios,
     /// The simulator runs each seed twice, and compares the traces
     Determinism,
     /// The simulator
     Simulator,
+    /// The scenarios in rotation, each to its end; needs root
+    Scenarios,
 }
 
 /// One process of a search.
@@ -71,7 +74,7 @@ impl Search {
 
     /// Whether its trials keep to a time, so that an overrun is a hang.
     pub fn ends_by_itself(self) -> bool {
-        self.is_one_trial() || self == Search::Fuzz
+        self.is_one_trial() || matches!(self, Search::Fuzz | Search::Scenarios)
     }
 
     /// How many of its trials run at once.
@@ -104,9 +107,8 @@ impl Search {
                 shell::run(&mut shell::command(crate::own_program(), arguments.split(' ')))
             }
             _ => {
-                prove::install_for(test::all_slices())?;
-                // Up front, so that no slice runs beside a compiler.
-                world::build("lunfs", true).map(drop)
+                // Each scenario installs its own tools.
+                world::build("lunfs", false).map(drop)
             }
         }
     }
@@ -117,7 +119,7 @@ impl Search {
         let pick = |mut all: Vec<String>| all.swap_remove(seed as usize % all.len());
         let swarm = format!("--from {seed} --minutes {minutes:.2} --jobs {jobs} --keep-going");
         let arguments = match self {
-            Search::Exhaustive => "prove exhaustive".into(),
+            Search::Exhaustive => format!("prove {}", rotation::FIRST),
             Search::Model if left >= WHOLE_MODEL => format!("--whole --case {seed}"),
             Search::Model => format!("--case {seed}"),
             Search::Enumeration if seed % 2 == 1 => format!("enumerate --case {}", seed / 2),
@@ -130,8 +132,7 @@ impl Search {
             }
             Search::Mutations => format!("{} --seconds {seconds}", mutants(seed, jobs)),
             Search::Scenarios => {
-                let slices = test::all_slices().map(test::Slice::arguments);
-                format!("{} --seed {seed}", pick(slices.collect()))
+                format!("prove {} --seed {seed}", rotation::take_turn(&rotation::memory(), seed)?)
             }
             Search::Determinism => swarm + " --twice",
             Search::Simulator => swarm,
@@ -147,7 +148,11 @@ fn mutants(seed: u64, jobs: u32) -> String {
 impl Trial {
     /// The time after which it is ended.
     pub fn limit(&self) -> Duration {
-        if self.search.ends_by_itself() { self.left + OVERRUN_MAX } else { self.left }
+        match self.search {
+            Search::Scenarios => SCENARIO_MAX,
+            search if search.ends_by_itself() => self.left + OVERRUN_MAX,
+            _ => self.left,
+        }
     }
 
     /// Its process. Trials that run at once differ in their `lane`.

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::cluster::{self, Cluster, DIR};
 use crate::prove::{Measurement, Params};
@@ -32,8 +32,8 @@ fn measure(machine: Machine, command: &str) -> Result<(String, [f64; 2])> {
 
 /// Zeroes, copies without reservations, and falls back with them.
 pub fn run(params: &Params) -> Result<Measurement> {
-    ensure!(params.san.array == Layout::Lio, "this scenario needs --array lio");
-    let cluster = Cluster::mounted("san-offload", &params.san, 1)?;
+    let options = super::Options { array: Layout::Lio, ..params.san.clone() };
+    let cluster = Cluster::mounted("san-offload", &options, 1)?;
     let (machine, array) = (cluster.bed.machine(1), cluster.bed.array_guest()?);
     let (_, [_, zeroes]) =
         measure(machine, &format!("create {DIR}/a --size {BYTES} --provision eager"))?;

@@ -43,7 +43,8 @@ pub fn run(params: &Params) -> Result<Measurement> {
     ensure!(early.is_empty(), "a healthy volume raises alerts: {early:?}");
     b.kill();
     prometheus.wait_for(r#"lunfs_mount_state{state="dead"} == 1"#)?;
-    prometheus.wait_for(r#"ALERTS{alertname="LunfsCritical",code="dead_mount",alertstate="firing"}"#)?;
+    prometheus
+        .wait_for(r#"ALERTS{alertname="LunfsCritical",code="dead_mount",alertstate="firing"}"#)?;
     let raised = prometheus.query("ALERTS")?;
     let raised: BTreeSet<_> =
         raised.iter().filter_map(|it| it["metric"]["alertname"].as_str()).collect();
