@@ -1,8 +1,8 @@
 //! `cargo xtask soak`: runs the searches on fresh seeds for a given time, and lists their findings.
 //!
 //! Each search has a share of the time, in which it runs trials with consecutive seeds. A trial is
-//! one process. If it still runs at the end of the share, it is cut off, which is no finding. Only a
-//! scenario runs to its end, since most take longer than the share of a short soak.
+//! one process. If it still runs at the end of the share, it is cut off, which is no finding. Only
+//! a scenario runs to its end, since most take longer than the share of a short soak.
 
 mod rotation;
 mod search;

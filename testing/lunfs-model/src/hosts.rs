@@ -591,10 +591,8 @@ impl Goals for Hosts {
                     on_disk.status == SlotState::Live && state.at(on_disk.host()).is_some();
                 on_disk.status == SlotState::Free || is_live
             };
-            goals.push((
-                format!("slot {slot} is free, or a host lives in it"),
-                Box::new(is_healthy),
-            ));
+            let name = format!("slot {slot} is free, or a host lives in it");
+            goals.push((name, Box::new(is_healthy)));
         }
         goals
     }

@@ -17,7 +17,7 @@ pub struct Upgrades {
     pub starts_old: Cell<bool>,
     /// A migration has reported success.
     pub is_done: Cell<bool>,
-    /// The processes whose migration had an I/O error. They may fence themselves instead of leaving.
+    /// The processes whose migration had an I/O error. They may self-fence instead of leaving.
     pub failed: RefCell<BTreeSet<Owner>>,
 }
 

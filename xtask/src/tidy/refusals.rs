@@ -3,8 +3,9 @@
 use super::{File, Finding};
 
 const MACROS: [&str; 3] = ["anyhow!(", "bail!(", "ensure!("];
-/// These crates lie below `lunfs-client`, and know no daemon.
-const BELOW: &str = "crates/clients/formats/";
+/// These lie below the kinds of errors, and know no daemon.
+const BELOW: [&str; 2] =
+    ["crates/clients/formats/", "crates/clients/client/lunfs-client/src/terminal"];
 
 /// Finds errors that are made from text alone.
 pub fn check(files: &[File]) -> Vec<Finding> {
@@ -16,7 +17,8 @@ pub fn check(files: &[File]) -> Vec<Finding> {
 }
 
 fn is_client(file: &File) -> bool {
-    let is_of_client = file.path.starts_with("crates/clients/") && !file.path.starts_with(BELOW);
+    let is_below = BELOW.iter().any(|start| file.path.starts_with(start));
+    let is_of_client = file.path.starts_with("crates/clients/") && !is_below;
     let is_of_program = file.path.starts_with("crates/lunfs/");
     (is_of_client || is_of_program) && file.is_rust() && !file.path.contains("tests")
 }

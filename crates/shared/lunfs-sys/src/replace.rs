@@ -73,7 +73,7 @@ impl Draft {
     }
 }
 
-/// Replaces a small file. It has an `flock` from before it has its name until the result is dropped.
+/// Replaces a small file. It has an `flock` from before it has its name, which the result holds.
 pub fn replace(path: &Path, bytes: &[u8], outlives: Outlives) -> io::Result<File> {
     let draft = Draft::of(path, bytes, 0o644)?;
     draft.file().lock()?;

@@ -7,11 +7,11 @@
 //! | [`name`], [`help`] | the parsers of names; groups of commands, and examples |
 //! | [`waiting`] | `--no-wait` |
 //! | [`transfer`], [`program`] | the options of the mover; the start and the end of `main` |
-//! | [`selection`], [`replicate`], [`vm`], [`vm_output`] | arguments and output of commands on VMs |
+//! | [`selection`], [`replicate`], [`vm`], [`vm_output`] | those of the commands on VMs |
 //! | [`backup`] | the arguments and output of `lunfs backup`, which both programs describe |
 
 #![forbid(unsafe_code)]
-// The print macros panic on a closed pipe and do not escape names. Use `lunfs_client::terminal::out`.
+// The print macros panic on a closed pipe and do not escape names. Use `terminal::out`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod backup;

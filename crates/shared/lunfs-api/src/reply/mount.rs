@@ -80,7 +80,8 @@ record! {
         #[unit(ms)]
         pub late_writes_ms: Option<u64>,
         /// What a version must support to mount the volume.
-        #[each("`identity`, `reservation`, `intents`, `subextents`, `anchors`, `flush_logs` or `upgrading`")]
+        #[each("`identity`, `reservation`, `intents`, `subextents`, \
+                `anchors`, `flush_logs` or `upgrading`")]
         pub features: Vec<String>,
         /// The state of `lunfs upgrade`: `available`, `begun` or `complete`.
         pub upgrade: UpgradeState,
