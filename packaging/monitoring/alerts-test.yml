@@ -138,6 +138,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="LunfsStorageSlow"}', value: 1}
 
+  - name: a workload does not come up
+    interval: 1m
+    input_series:
+      - {series: 'lunfs_ha_workload_info{mountpoint="/m",volume="v",workload="db",state="starting"}', values: 1x9}
+      - {series: 'lunfs_ha_workload_info{mountpoint="/m",volume="v",workload="web",state="running"}', values: 1x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="LunfsWorkloadDown"}', value: 1}
+
   - name: a notification names the machine, the problem and the next step
     interval: 1m
     input_series:

@@ -68,3 +68,11 @@ groups:
         annotations:
           summary: "{{ $labels.volume }} is slow on {{ $labels.instance }}"
           description: "1 % of the {{ $labels.op }} requests take over {{ $value | humanizeDuration }}. Check the load of the storage."
+
+      - alert: LunfsWorkloadDown
+        expr: max without (instance, mountpoint) (lunfs_ha_workload_info{state=~"starting|unknown"}) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.workload }} on {{ $labels.volume }} is still {{ $labels.state }}"
+          description: "`lunfs ha status` says why, and what to do."

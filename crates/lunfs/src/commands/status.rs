@@ -130,7 +130,8 @@ pub fn output(diagnosis: &Diagnosis) -> Output {
 }
 
 fn row(report: &Report) -> MountRow {
-    let watch = report.facts().map(|facts| &facts.watch);
+    // A reply that is missing has only zeroes.
+    let watch = report.facts().map(|facts| &facts.watch).filter(|watch| watch.started_ms != 0);
     let waited_for = watch.into_iter().flat_map(Status::hosts_before_growth);
     MountRow {
         mountpoint: report.point.clone(),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::refuse;
-use lunfs_sys::replace::Draft;
+use lunfs_sys::replace::{Draft, Outlives};
 use lunfs_sys::text::encode;
 
 /// Lets `write` fill `PATH.partial`, and renames that to the absolute `path`. No file is replaced.
@@ -16,8 +16,10 @@ pub fn create<T>(path: &Path, write: impl FnOnce(&File) -> Result<T>) -> Result<
         format!("cannot create {}.partial (delete it if a killed run has left it)", encode(path))
     })?;
     let result = write(draft.file())?;
+    // Some file systems can only rename over a file. So the check follows all that takes time.
+    draft.file().sync_all()?;
     ensure_free(path)?;
-    draft.create()?;
+    draft.replace(Outlives::Boot)?;
     Ok(result)
 }
 

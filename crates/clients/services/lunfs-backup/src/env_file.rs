@@ -80,6 +80,17 @@ pub fn parse(bytes: &[u8]) -> Result<Parsed, NotUtf8> {
     Ok(parsed)
 }
 
+/// The words of a command as restic splits it, without a shell.
+pub fn command(line: &str) -> Vec<&str> {
+    let mut quote = None;
+    let is_separator = |c: char| match (quote, c) {
+        (Some(open), _) => quote.take_if(|_| c == open).is_some(),
+        (None, '\'' | '"') => quote.replace(c).is_none(),
+        (None, _) => c == '\\' || c.is_whitespace(),
+    };
+    line.split(is_separator).filter(|word| !word.is_empty()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,6 +109,11 @@ mod tests {
                 assert_eq!(parsed.values["RESTIC_A"].as_bytes(), shell.unwrap().stdout);
             }
         }
+    }
+
+    #[test]
+    fn a_command_has_quotes_but_no_comment() {
+        assert_eq!(command("sh  -c 'echo \"$a\"' #x"), ["sh", "-c", "echo \"$a\"", "#x"]);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl From<Parsed> for Variables {
 }
 
 fn output_of(line: &str) -> Result<String> {
-    let words = shlex::split(line).context("a quote is not closed")?;
+    let words = env_file::command(line);
     let mut command = Command::new(words.first().context("it is empty")?);
     let output = command.args(&words[1..]).stderr(Stdio::inherit()).output()?;
     require!(output.status.success(), Failed, "{}", output.status);

@@ -18,6 +18,8 @@ use crate::problem::{Level, Problem};
 const MISSED_HEARTBEATS_MAX: u64 = 3;
 /// Silence beyond its timeout, in usual timeouts, after which a takeover is overdue.
 const OVERDUE: u64 = 2;
+/// The time for the replay of a claimed host, after which its takeover counts as stuck.
+const REPLAY_MAX_MS: u64 = 60_000;
 
 const LOG: &str = "the log (in the journal or /run/lunfs/log)";
 const UNKNOWN_CAUSE: &str = "its daemon has died, has fenced itself, or was taken over";
@@ -342,7 +344,13 @@ fn of_host(host: &Host, volume: &Properties) -> Option<Problem> {
     let timeout_ms = monitored.timeout_ms.unwrap_or(0).max(claim_ms);
     let find_cause =
         "wait a few seconds; then find the cause in that host's log, and mount it again";
+    let takeover_max_ms = timeout_ms + volume.late_writes_ms.unwrap_or(0) + REPLAY_MAX_MS;
     Some(match state {
+        HostState::Claimed if silence > takeover_max_ms => Level::Critical.problem(
+            "takeover_stuck",
+            format!("the takeover of {name} has not ended after {seconds} s"),
+            "its files are unavailable; look for `claim_kept` and `fence_failed` in the other logs",
+        ),
         HostState::Claimed => {
             Level::Warning.problem("takeover", format!("{name} is being taken over"), find_cause)
         }

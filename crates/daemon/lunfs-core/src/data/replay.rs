@@ -61,6 +61,13 @@ impl DataPath {
 
     async fn replay_records(&self, disk: FileId, guard: &WriteGuard, log: FlushLog) -> Result<()> {
         let top = guard.entry.file();
+        // A read-only mount may meet the log before it has noticed the migration.
+        if !self.members.is_migrated() {
+            self.members.poll_upgrade().await?;
+        }
+        if !self.members.is_migrated() {
+            return Err(Error::damaged(top.addr, "it names a flush log, but the volume has none"));
+        }
         let _memory = self.replays.acquire().await;
         let found = self.read_records(top, log).await?;
         // An earlier attempt that ran out of space may have left changes.

@@ -214,7 +214,7 @@ impl Membership {
     }
 
     /// Reads the state of the upgrade once.
-    async fn poll_upgrade(&self) -> Result<()> {
+    pub(crate) async fn poll_upgrade(&self) -> Result<()> {
         let state = self.read_upgrade().await?;
         if state > self.upgrade_state() {
             // The block may only be cached. No use of a feature may outlive it in a crash.

@@ -134,3 +134,21 @@ fn a_log_without_that_space_waits_is_shown_and_returns_by_itself() {
         check_clean(&remains.env).await;
     });
 }
+
+#[test]
+fn a_reader_that_has_not_noticed_the_migration_yet_replays_such_a_log() {
+    with_abandoned_log(async |remains| {
+        remains.recover_host().await;
+        let writes = overfill(remains);
+        let set_upgrade = |state| {
+            let sb = remains.host.superblock().with_upgrade(state);
+            for at in lunfs_format::SUPERBLOCK_COPIES {
+                remains.lun.put(at.offset(), &sb.encode(at)[..]);
+            }
+        };
+        set_upgrade(lunfs_format::Feature::Anchors.complete());
+        let reader = remains.mount_read_only().await;
+        set_upgrade(lunfs_format::Upgrade::Complete);
+        then_unmount(&reader, remains.assert_disk(&reader, &writes)).await;
+    });
+}

@@ -40,6 +40,7 @@ pub fn slot(slot: SlotNo, heartbeat: Option<&Heartbeat>) -> Host {
         has_parent: heartbeat.has_parent,
         claimer: heartbeat.claimer.map(|holder| holder.to_string()),
         claim_attempts: heartbeat.claim_attempts,
+        manages_sockets: Some(heartbeat.manages_sockets()),
     });
     Host { slot: slot.0, state, heartbeat, ..Host::default() }
 }

@@ -15,17 +15,21 @@ pub fn lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     lines.map(|line| line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line))
 }
 
-/// Splits a line as a shell would, without expanding anything.
+/// Splits a line as a shell would, but expands nothing, and takes a backslash literally.
 pub fn split(line: &[u8]) -> Result<Vec<OsString>> {
     // Also in a comment, which would hide the lines after it.
     let is_other_text = String::from_utf8_lossy(line).contains(['\0', '\r', '\u{85}', '\u{2028}']);
     require!(!is_other_text, Invalid, "save the file as UTF-8, with the line ends of Linux");
-    let words =
-        shlex::bytes::split(line).ok_or_else(|| refusal!(Invalid, "a quote is not closed"))?;
+    let words = shlex::bytes::split(&replace(line, b'\\', 0));
+    let words = words.ok_or_else(|| refusal!(Invalid, "a quote is not closed"))?;
     let is_quoted =
         |word: &Vec<u8>| String::from_utf8_lossy(word).starts_with(['\u{2018}', '\u{201c}']);
     require!(!words.iter().any(is_quoted), Invalid, "it has typographic quotes; use straight ones");
-    Ok(words.into_iter().map(OsString::from_vec).collect())
+    Ok(words.iter().map(|word| OsString::from_vec(replace(word, 0, b'\\'))).collect())
+}
+
+fn replace(bytes: &[u8], from: u8, to: u8) -> Vec<u8> {
+    bytes.iter().map(|byte| if *byte == from { to } else { *byte }).collect()
 }
 
 #[cfg(test)]
@@ -44,6 +48,13 @@ mod tests {
         let line = r#" nbd "/my vms/a#1.raw"  --socket='/run/a b' x#y # it's off"#;
         let words = words_of(format!("\u{feff}{line}\r\n\u{feff}/b\r\n").as_bytes()).unwrap();
         assert_eq!(words, ["nbd", "/my vms/a#1.raw", "--socket=/run/a b", "x#y", "/b"]);
+    }
+
+    /// `/mnt/a\x20b` named another file after the backslash was taken for an escape.
+    #[test]
+    fn a_backslash_is_part_of_its_word() {
+        let words = words_of(br#"/mnt/a\x20b "c\\d\" e\"#).unwrap();
+        assert_eq!(words, [r"/mnt/a\x20b", r"c\\d\", r"e\"]);
     }
 
     #[test]

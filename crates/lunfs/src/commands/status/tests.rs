@@ -247,6 +247,7 @@ fn faults_of_storage_and_hosts() -> Vec<Fault<Observation>> {
         (other_host("dead", 0, "none"), Warning, "host_dead", "has died"),
         (other_host("dead", 60_000, "none"), Critical, "takeover_overdue", "60 s"),
         (other_host("claimed", 60_000, "none"), Warning, "takeover", "being taken over"),
+        (other_host("claimed", 66_001, "none"), Critical, "takeover_stuck", "claim_kept"),
         (other_host("dead", 0, "fence"), Critical, "takeover_failed", "fence_failed"),
         (other_host("claimed", 0, "io"), Critical, "takeover_failed", "multipath"),
         (other_host("dead", 0, "corrupt"), Critical, "takeover_failed", "lunfs check"),

@@ -94,6 +94,10 @@ record! {
         /// Attempts to take it over.
         #[unit(count)]
         pub claim_attempts: u32,
+        /// Its version gives the domains of libvirt their vhost-user-blk exports. The commands of
+        /// 0.7.0 refuse to convert or roll back a VM without this key.
+        #[key(optional)]
+        pub manages_sockets: Option<bool>,
     }
 
     /// What a mounted host reports about a slot besides.
