@@ -1,4 +1,4 @@
-//! The upgrade from the last release, `old.deb`, as docs/upgrading.md describes it.
+//! The upgrade from the last release, `old.deb`, and the way back, as docs/upgrading.md describes it.
 
 use anyhow::{Result, ensure};
 
@@ -9,6 +9,8 @@ use crate::released::LAST;
 
 /// Unlike dpkg, apt refuses a version that sorts below the installed one.
 const UPGRADE: &str = "apt-get install --yes --no-install-recommends /shared/new.deb";
+const GO_BACK: &str =
+    "apt-get install --yes --no-install-recommends --allow-downgrades /shared/old.deb";
 
 /// The package replaces that of the last release, and its daemon under two guests. The stall has no
 /// bound, because the old program is not optimised.
@@ -23,6 +25,11 @@ pub fn from_last(bed: &Bed) -> Result<Stalls> {
     system.expect("lunfs info /mnt/ds1", LAST.commit)?;
     let nbd = Guest::start(&system, &bed.shared, "nbd", bed.seed)?;
     let vhost = Guest::start(&system, &bed.shared, "vhost", bed.seed)?;
+    running::upgrade(&system, &vhost, UPGRADE)?;
+    nbd.wait_for_records()?;
+    running::upgrade(&system, &vhost, GO_BACK)?;
+    system.expect("lunfs info /mnt/ds1", LAST.commit)?;
+    nbd.wait_for_records()?;
     running::upgrade(&system, &vhost, UPGRADE)?;
     nbd.wait_for_records()?;
     ensure_upgraded(&system)?;

@@ -9,6 +9,7 @@
 //! | `virtio_blk` | request format, features and configuration space |
 //! | `virtqueue`, `inflight_log` | rings, and their requests for the next daemon |
 //! | `memory` | safe access to memory that the client can change or remove |
+//! | `memory_slots` | how many regions of it a client may add |
 //! | `dirty_log` | the pages written during a migration |
 //! | `socket`, `setup` | the vhost-user messages |
 //!
@@ -26,6 +27,7 @@ mod events;
 mod gate;
 mod inflight_log;
 pub(super) mod memory;
+mod memory_slots;
 mod session;
 mod setup;
 mod socket;

@@ -67,6 +67,7 @@ pub async fn serve(
     Offer { queues, limits_segments }: Offer,
     ended: impl Future<Output = ()>,
 ) -> io::Result<()> {
+    let memory_slots = super::memory_slots::offered_to(peer).await;
     let size = file.size().await.map_err(io::Error::other)?;
     let (client, mailbox) =
         (client.into_std()?, Mailbox::new(&file.cache, &file.counts, &file.boot_trace)?);
@@ -76,6 +77,7 @@ pub async fn serve(
         ignores_discards: file.is_anchored(),
         least_write: file.least_write(),
         limits_segments,
+        memory_slots,
         ..disk
     };
     let device = |pipeline| Device::new(client, pipeline, disk, serial, Arc::clone(&shared));

@@ -13,7 +13,7 @@ use rustix::net::SendFlags;
 use super::device::Device;
 use super::gate::Gate;
 use super::inflight_log::{InflightLayout, create_inflight, open_inflight};
-use super::memory::{Memory, REGIONS_MAX, Region, Span};
+use super::memory::{Memory, Region, Span};
 use super::virtio_blk::feature;
 use super::virtqueue::{ProtocolError, Queue, RingAddresses, ensure_eventfd};
 
@@ -60,7 +60,7 @@ impl Device {
             Message::GetFeatures => return number(self.disk.features()),
             Message::GetProtocolFeatures => return number(protocol_feature::ALL),
             Message::GetQueueNum => return number(self.disk.rings.into()),
-            Message::GetMaxMemSlots => return number(REGIONS_MAX as u64),
+            Message::GetMaxMemSlots => return number(self.disk.memory_slots as u64),
             Message::SetFeatures(negotiated) => {
                 self.disk.negotiated = negotiated & self.disk.features();
                 self.dirty_log.is_enabled = negotiated & feature::LOG_ALL != 0;

@@ -60,6 +60,8 @@ pub struct BlkDevice {
     /// It offers `SEGMENT_MAX`. QEMU 11.1 lacks that feature, so a guest that has taken it cannot
     /// migrate there. Such a guest in turn needs it on every destination.
     pub limits_segments: bool,
+    /// The regions of memory that its client may add.
+    pub memory_slots: usize,
     /// The negotiated subset of `features`.
     pub negotiated: u64,
 }
@@ -73,6 +75,7 @@ impl BlkDevice {
             ignores_discards: false,
             least_write: 1,
             limits_segments: true,
+            memory_slots: super::memory_slots::FEW,
             negotiated: 0,
         }
     }
