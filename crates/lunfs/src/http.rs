@@ -230,7 +230,14 @@ mod tests {
     }
 
     fn request(target: &str, host: &str) -> Request {
-        Request(hyper::Request::get(target).header("host", host).body(()).unwrap().into_parts().0)
+        Request(
+            hyper::Request::get(target)
+                .header("host", host.as_bytes())
+                .body(())
+                .unwrap()
+                .into_parts()
+                .0,
+        )
     }
 
     #[test]

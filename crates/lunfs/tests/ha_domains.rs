@@ -399,11 +399,6 @@ fn an_aborted_move_of_the_records_returns_a_domain_to_its_table() {
     let _new = lunfs_harness::Mount::new(&bed.fixture, "other.img", "c");
     bed.ok("virsh start; lunfs ha add --volume a vm");
     wait_until("the guard", || bed.ok("find /run/lunfs/guard -name arrived").contains("arrived"));
-    // A damaged report was skipped, although it may be that of an agent that cannot follow.
-    let report = "a/.lunfs/machines/old";
-    bed.ok(&format!("mkdir -p -m 700 a/.lunfs/machines; echo >{report}; truncate -s 2M {report}"));
-    refused(&bed.fixture, "lunfs ha move-records --volume a c --timeout 0s", "are damaged");
-    bed.ok(&format!("rm {report}"));
     let blocked = "lunfs lock --volume c x -- cp c/.lunfs/locks/x c/.lunfs/locks/ha:vm
         lunfs ha move-records --volume a c --timeout 0s";
     refused(&bed.fixture, blocked, "its lock on the new volume is held");

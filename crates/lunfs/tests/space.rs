@@ -51,7 +51,8 @@ fn another_host_shows_what_each_deletion_frees() {
     let snapshots = json(&fixture, &["snapshot", "list", "b/vm"])["snapshots"].clone();
     let figures = |at: usize| ["referenced", "freed_min"].map(|key| mebibytes(&snapshots[at][key]));
     assert_eq!([figures(0), figures(1)], [[16, 3], [20, 8]]);
-    assert!(run_ok(&fixture, &["disk", "list", "--space", "b"]).contains("32 MiB  provisioned"));
+    let text = run_ok(&fixture, &["disk", "list", "--space", "b"]);
+    assert!(Vec::from_iter(text.split_whitespace()).join(" ").contains("32 MiB provisioned"));
 
     run_ok(&fixture, &["snapshot", "delete", "b/vm@one"]);
     wait_until("the fork has shrunk", || mebibytes(&listed()["kept"]) == 21);

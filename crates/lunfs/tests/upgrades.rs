@@ -47,6 +47,7 @@ fn only_a_writable_mount_migrates_a_volume() {
             .contains("writable mount")
     });
     wait_until("the metric", || metric(" 1"));
+    fixture.refused(&["mount", "-o", "remount,rw", "volume.img", "b"]);
     assert_eq!(superblock_of(&fixture).unwrap().upgrade(), Upgrade::Original);
 
     let a = fixture.mount("a");

@@ -236,19 +236,20 @@ fn deleting_half_of_a_thousand_snapshots_keeps_the_rest() {
         })
         .await;
         check_clean(env).await;
-        // Expected: a run per extent written between two snapshots, an inode per snapshot, and the
-        // snapshot table.
-        let mut runs = 0;
+        // Expected: each block that was written between two snapshots, an inode per snapshot, and
+        // the snapshot table. The write before the first snapshot has a whole extent.
+        let mut written = 63;
         let mut from = 0;
         for to in remaining.iter().map(|n| n + 1).chain([MANY]) {
             let blocks: std::collections::BTreeSet<u64> =
-                (from..to).map(|n| write(n).0 / EXTENT).collect();
-            (runs, from) = (runs + blocks.len() as u64, to);
+                (from..to).map(|n| write(n).0 / BLOCK_SIZE).collect();
+            written += blocks.len() as u64;
+            from = to;
         }
         let at = d.addr.plus(1);
         let inode = Inode::decode(&lun.get(at.offset(), BLOCK), a.superblock().volume, at);
         let table = inode.expect("a disk").blocks;
-        assert_eq!(used, 64 * runs + 2 * remaining.len() as u64 + table);
+        assert_eq!(used, written + 2 * remaining.len() as u64 + table);
     });
 }
 

@@ -314,11 +314,11 @@ fn a_host_follows_the_upgrade_of_an_older_version_with_a_seal_that_it_can_decode
 fn a_migration_waits_for_the_takeover_of_an_older_host() {
     for (state, is_hung) in [(Joining, false), (Live, false), (Live, true), (Dead, false)] {
         with_old_volume(async |old| {
-            let a = mount(&old.env, "a").await;
             old.put_older_host(state);
             if is_hung {
                 assert_eq!(old.env.fence.acquire_liveness_lock(OLDER), Ok(true));
             }
+            let a = mount(&old.env, "a").await;
             assert_eq!(then_unmount(&a, a.migrate()).await, Ok(()));
             assert_eq!(a.counters().takeovers, 1);
             old.assert_upgraded().await;

@@ -18,7 +18,7 @@ use lunfs_cli::name;
 use lunfs_client::failure::refuse;
 use lunfs_client::runtime;
 use lunfs_core::{Kind, MountOptions, Volume, fence_order};
-use lunfs_format::Holder;
+use lunfs_format::{Feature, Holder};
 use lunfs_host::array::{self, Array};
 use lunfs_host::daemon::parent::{Announcement, announce};
 use lunfs_host::daemon::rejoin::{Predecessor, fingerprint};
@@ -176,12 +176,26 @@ fn watch_parent() {
     });
 }
 
+/// A successor keeps the flags of the mount that it replaces, which a remount may have changed.
+fn flags_at_start(options: &Options, given: MountFlags) -> Result<MountFlags> {
+    if options.resume
+        && let Some(mount) = lunfs_sys::mount_table::mounted_at(&options.dir)?
+    {
+        return Ok(mount.flags());
+    }
+    Ok(given)
+}
+
 async fn serve(options: &Options) -> Result<MountExit> {
     let identity = identity(true)?;
     lunfs_host::keep_freed_buffers();
     let Prepared { env, opened, direct, engine, copied, array, superblock, kernel } =
         prepare(options, &identity).await?;
-    let read_only = options.read_only || options.copy;
+    let mut read_only = options.read_only || options.copy;
+    if !superblock.upgrade().has(Feature::REQUIRED) {
+        // A mount that could become writable would have to migrate the volume.
+        read_only |= flags_at_start(options, kernel.flags)?.contains(MountFlags::RDONLY);
+    }
     let fence = if array.is_some() { array::FENCE } else { env.fence.method() };
     let lun = Rc::clone(&env.lun);
     if array.is_some() && !options.detached {

@@ -201,7 +201,7 @@ fn a_failed_write_back_is_reported_and_stays_pending() {
         // Background write-back fails too, and then trims the inode cache.
         sleep(env, 1_000).await;
         v.inodes.limit_write_back(WriteBackLimits { pending: 0, ..WriteBackLimits::default() });
-        let changes = [Write(0, 1), Append(1), Resize(1), Punch(0, 1), Reserve(0, E), Fsync];
+        let changes = [Write(0, 1), Append(1), Resize(1), Punch(0, 1), Fsync];
         let snapshot = v.files.getattr(id).await.expect("getattr").is_disk.then_some(Snapshot);
         for step in changes.into_iter().chain(snapshot).chain([Reserve(3 * E, 50 * E)]) {
             assert_eq!(error_kind(step.run(env, v, id, 9).await), corrupt, "{step:?}");

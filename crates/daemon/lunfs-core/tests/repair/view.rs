@@ -68,6 +68,7 @@ impl View {
             let work = Box::pin(async {
                 within(env, 60_000, wait_for_takeovers(env, &v, dead)).await;
                 let view = View::read(&v).await;
+                v.migrate().await.expect("migrate");
                 for id in view.files.keys() {
                     match v.files.getattr(*id).await.expect("getattr") {
                         it if it.kind == FileKind::Directory => {

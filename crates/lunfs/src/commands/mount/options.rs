@@ -226,7 +226,8 @@ pub fn remount(mount: &Mount, options: &MountOptions) -> Result<()> {
         apply(now)?;
         refuse!(
             ReadOnly,
-            "it was mounted with --read-only; nothing was done: unmount it, and mount it again"
+            "it was mounted with --read-only, or with `ro` before its volume was upgraded; nothing \
+             was done: unmount it, and mount it again"
         );
     }
     Ok(())

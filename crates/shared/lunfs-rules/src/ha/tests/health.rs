@@ -73,8 +73,7 @@ fn only_a_current_report_shows_problems_of_its_machine() {
         (|view| view.report("a").rejected = [("x".into(), "why".into())].into(), "ha_rejected"),
         (|view| _ = stop_libvirt(view, "a"), "ha_no_libvirt"),
         (|view| stop_libvirt(view, "a").edit("x").is_domain = false, ""),
-        (|view| view.report("a").version = 0, ""),
-        (|view| view.keep_apart(["x", "y"]).report("a").version = 0, "ha_old_agent"),
+        (|view| view.report("a").version = 1, "ha_old_agent"),
         (|view| view.report("a").has_namesake = true, "ha_same_name"),
         (
             |view| {
@@ -125,21 +124,6 @@ fn state_on_one_machine_is_a_problem_and_a_tpm_is_required_unless_its_loss_is_ac
         view.catalog.needs.insert("x".into(), needs);
         assert_eq!(codes(&mut view), problems);
     }
-}
-
-#[test]
-fn an_agent_that_does_not_know_the_name_of_a_workload_is_a_problem() {
-    fn add_stopped<'v>(view: &'v mut View, name: &str) -> &'v mut View {
-        let workload = Workload { wanted: Wanted::Stopped, ..Workload::default() };
-        view.table.workloads.insert(name.into(), workload);
-        view
-    }
-    let rows: &[Row<'_, View>] = &[
-        (|view| _ = add_stopped(view, "a b"), ""),
-        (|view| add_stopped(view, "a-b").report("b").version = 1, ""),
-        (|view| add_stopped(view, "a b").report("b").version = 1, "ha_old_agent"),
-    ];
-    check(&x_on_a(), codes, rows);
 }
 
 #[test]
