@@ -1,4 +1,4 @@
-//! The upgrade from the last release, `old.deb`, and the way back, as docs/upgrading.md describes it.
+//! The upgrade from the last release, `old.deb`, and the way back (docs/upgrading.md).
 
 use anyhow::{Result, ensure};
 
