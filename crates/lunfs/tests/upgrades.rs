@@ -64,6 +64,17 @@ fn only_a_writable_mount_migrates_a_volume() {
     run_ok(&fixture, &["check", "--offline", "volume.img"]);
 }
 
+#[test_needs(fuse)]
+fn the_mount_that_migrates_a_volume_says_so() {
+    let fixture = with_old_volume("says");
+    fs::create_dir(fixture.0.join("a")).unwrap();
+    for is_first in [true, false] {
+        let said = fixture.lunfs(&["mount", "volume.img", "a", "--log", "a.log"]).stderr;
+        run_ok(&fixture, &["unmount", "a"]);
+        assert_eq!(String::from_utf8(said).unwrap().contains("no longer mount it"), is_first);
+    }
+}
+
 #[test]
 fn an_unmounted_volume_is_upgraded_once_and_stays_so() {
     let fixture = with_old_volume("offline");

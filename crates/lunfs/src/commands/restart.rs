@@ -148,6 +148,7 @@ fn end_daemon(mount: &Mount, options: &Options) -> Result<Option<Left>> {
         // The new daemon would do it while the guests wait, or fail after the old one has left.
         location::call(mount, request::Upgrade)
             .context("cannot upgrade the volume, so the old daemon keeps running")?;
+        errln!("{}: {}", mount.point.display(), super::upgrade::MIGRATED);
     }
     // The daemon is invisible from another PID namespace. Without the offer, only the way back to
     // the old program is lost.

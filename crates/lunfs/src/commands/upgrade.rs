@@ -15,6 +15,10 @@ use lunfs_paths::resolve;
 
 use crate::source::unmounted;
 
+/// What a mount or a restart says after it has migrated a volume.
+pub const MIGRATED: &str =
+    "the volume now has the features of 0.7.0, and earlier versions no longer mount it";
+
 /// Command-line arguments.
 #[derive(Args)]
 pub struct Options {

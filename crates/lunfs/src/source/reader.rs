@@ -89,7 +89,7 @@ fn slots(geometry: &Geometry) -> usize {
 }
 
 /// The first copy of the superblock that is valid.
-fn superblock(source: &Source) -> Result<Superblock> {
+pub fn superblock(source: &Source) -> Result<Superblock> {
     let mut refusals = Vec::new();
     for copy in SUPERBLOCK_COPIES {
         let decoded = read(source, copy.offset(), BLOCK)

@@ -12,9 +12,16 @@ use lunfs_sys::text::encode;
 /// Lets `write` fill `PATH.partial`, and renames that to the absolute `path`. No file is replaced.
 pub fn create<T>(path: &Path, write: impl FnOnce(&File) -> Result<T>) -> Result<T> {
     ensure_free(path)?;
-    let draft = Draft::begin(path, "partial", 0o600).with_context(|| {
-        format!("cannot create {}.partial (delete it if a killed run has left it)", encode(path))
-    })?;
+    let draft = match Draft::begin(path, "partial", 0o600) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            refuse!(
+                Exists,
+                "{}.partial exists; delete it if a killed run has left it",
+                encode(path)
+            )
+        }
+        other => other.with_context(|| format!("cannot create {}", encode(path)))?,
+    };
     let result = write(draft.file())?;
     // Some file systems can only rename over a file. So the check follows all that takes time.
     draft.file().sync_all()?;

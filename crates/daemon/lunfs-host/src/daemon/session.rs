@@ -100,8 +100,7 @@ pub async fn serve_in_succession(
     let started = match volume.migrate().await {
         Ok(()) => start(&volume, fuse, config, succession),
         Err(why) => Err(HostError::new(format!(
-            "cannot give the volume the features of this version, which only a read-only mount \
-             does without: {why}"
+            "a writable mount must first upgrade this volume, and cannot: {why}"
         ))),
     };
     match started {

@@ -208,7 +208,11 @@ fn mount_of(export: &Single) -> Option<Mount> {
 /// Returns `None` if the file is exported at this socket already, as the line says.
 fn start(line: &Single) -> Result<Option<Started>> {
     let common = line.common();
-    let Resolved { mount, inside: path } = resolve::trusted_file(&common.path.disk)?;
+    let mut found = resolve::trusted_file(&common.path.disk);
+    if common.path.disk.to_str().is_none() {
+        found = found.context("the path is not UTF-8; save the list as UTF-8");
+    }
+    let Resolved { mount, inside: path } = found?;
     // Directories in /run do not survive a reboot.
     let is_default = matches!(line, Single::File { at: None, .. });
     if let Some(dir) = line.address().parent().filter(|_| !is_default) {

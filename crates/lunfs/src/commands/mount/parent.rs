@@ -15,7 +15,7 @@ use lunfs_cli::name;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::{self, errln, outln};
 use lunfs_client::{control, location, runtime};
-use lunfs_format::Heartbeat;
+use lunfs_format::{Feature, Heartbeat};
 use lunfs_host::daemon::history::History;
 use lunfs_host::daemon::rejoin::Predecessor;
 use lunfs_host::daemon::{earlier_boot, parent};
@@ -35,8 +35,9 @@ use super::{
     COPY_WARNING, MountOptions, NewHost, Options, Output, READY, check_requirements, detach_output,
     point, succession, utab,
 };
-use crate::commands::export;
+use crate::commands::{export, upgrade};
 use crate::logging::{self, Keep};
+use crate::source::reader;
 use crate::systemd::boot::{self, Patience};
 use crate::systemd::notify;
 
@@ -224,6 +225,9 @@ impl Parent {
         let (is_copy, file) = (self.options.copy || !copied.is_empty(), opened.file_key()?);
         let (host, log) = (self.host.clone(), self.log.clone());
         let resolved = Resolved { source: &source, host: &host, log: &log, is_copy };
+        // The daemon reports a superblock that cannot be read.
+        let was_old = self.is_first
+            && reader::superblock(&opened).is_ok_and(|sb| !sb.upgrade().has(Feature::REQUIRED));
         let mut daemon = start_daemon(&self.options, resolved, file, self.predecessor()?)?;
         let process = Arc::new(Process::of(&daemon)?);
         *locked(&DAEMON) = Some(Arc::clone(&process));
@@ -257,6 +261,9 @@ impl Parent {
                 tracing::error!(event = "rejoin", %error, "the next boot may not mount the volume");
             }
             let is_late = self.patience.take().is_some_and(|patience| patience.end(&self.point));
+            if was_old && mount.as_ref().is_some_and(|mount| !mount.is_read_only()) {
+                errln!("{}", upgrade::MIGRATED);
+            }
             self.report_mount(resolved, copied.first())?;
             if self.options.supervised {
                 boot::note_mounted(&self.point, is_late && self.is_first);

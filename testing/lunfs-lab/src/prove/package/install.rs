@@ -78,12 +78,12 @@ pub fn mount_by_hand(system: &Container, bed: &Bed) -> Result<()> {
     system.run(&format!("mount -t lunfs {device} /mnt/by-hand -o host=b,ro"))?;
     system.expect("findmnt -nro FSTYPE,VFS-OPTIONS /mnt/by-hand", "fuse.lunfs ro,")?;
     system.expect("lunfs info --json /mnt/by-hand", "\"name\":\"b\"")?;
-    system.run("mount -o remount,rw,nodev /mnt/by-hand && echo kept >/mnt/by-hand/file")?;
+    system.run("mount -o remount,rw,noexec /mnt/by-hand && echo kept >/mnt/by-hand/file")?;
 
     let unit = "'lunfs@mnt-by\\x2dhand.service'";
     system.expect_failure(&format!("systemctl restart {unit}"), "dependency only")?;
     system.run(&format!("systemctl reload {unit}"))?;
-    system.expect("findmnt -nro VFS-OPTIONS /mnt/by-hand", "rw,nodev,")?;
+    system.expect("findmnt -nro VFS-OPTIONS /mnt/by-hand", "rw,nosuid,nodev,noexec,")?;
     // Neither unmounts the volume.
     system.run("mount --bind /mnt/by-hand /mnt/bind && umount /mnt/bind")?;
     system.run("unshare --mount umount /mnt/by-hand")?;
