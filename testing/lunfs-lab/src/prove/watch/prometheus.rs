@@ -18,7 +18,7 @@ use crate::prove::{Measurement, Params, TIMEOUT, wait_until};
 
 /// Grafana's variables, and their values here.
 const VARIABLES: [(&str, &str); 4] =
-    [("$instance", ".*"), ("$mountpoint", ".*"), ("$__rate_interval", "1m"), ("$__range", "1h")];
+    [("$instance", ".*"), ("$mountpoint", ".*"), ("$__rate_interval", "5m"), ("$__range", "1h")];
 /// The alerts of a host that was killed and taken over.
 const EXPECTED_ALERTS: [&str; 2] = ["LunfsCritical", "LunfsTakeover"];
 
