@@ -511,7 +511,7 @@ my sub delete_views {
     for my $path (paths_of($disk)) {
         my ($dir, $prefix) = (dirname($path), view_prefix($path));
         my @views = grep { /^\Q$prefix\E[\w-]+\z/ && !$kept{$_} } map { "$dir/$_" } names_in($dir);
-        lunfs_when_unused('disk', 'delete', $_) for @views;
+        lunfs_when_unused('disk', 'delete', '--ignore-vm', $_) for @views;
     }
 }
 
@@ -1014,7 +1014,7 @@ my sub delete_volume {
     end_export($name, $path);
     if ($has_moved || $disk && !@links) {
         delete_views($_) for $path, @links;
-        lunfs_when_unused('disk', 'delete', $path);
+        lunfs_when_unused('disk', 'delete', '--ignore-vm', $path);
     } elsif (!@links) {
         is_present($path) ? push(@links, $path) : warn "disk image '$name' does not exist\n";
     }
@@ -1191,7 +1191,7 @@ sub deactivate_volume {
     my $snapshot = snapshots_of($disk)->{$snap} // return 1;
     # Fails if another task still reads the view. It then goes with its snapshot.
     my $view = view_path($disk, $snapshot);
-    eval { lunfs_when_unused('disk', 'delete', $view) } if exists_or_die($view);
+    eval { lunfs_when_unused('disk', 'delete', '--ignore-vm', $view) } if exists_or_die($view);
     return 1;
 }
 
@@ -1285,7 +1285,7 @@ sub volume_snapshot_rollback {
     my $disk = disk_path($class, $scfg, $volname)
         // return $class->SUPER::volume_snapshot_rollback($scfg, $storeid, $volname, $snap);
     end_export(name_of($scfg, $volname), $disk);
-    lunfs_when_unused('snapshot', 'rollback', snapshot_argument($disk, $snap));
+    lunfs_when_unused('snapshot', 'rollback', '--ignore-vm', snapshot_argument($disk, $snap));
     return undef;
 }
 
@@ -1444,7 +1444,7 @@ sub volume_import {
     if ($with_snapshots) {
         my ($new, $path) = prepare_image($class, $storeid, $scfg, $vmid, 'raw', $name);
         # Proxmox VE never resumes a stream.
-        my $clean_up = sub { run('lunfs', 'disk', 'delete', "$path.partial") };
+        my $clean_up = sub { run('lunfs', 'disk', 'delete', '--ignore-vm', "$path.partial") };
         $clean_up->();
         return "$storeid:$new"
             if eval { lunfs_on_stream($stream, 'input', 'receive', '--promote', $path); 1 };

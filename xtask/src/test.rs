@@ -90,6 +90,8 @@ const BUILD_LAB: Part =
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
+    Slice { scenario: "lives-libvirt", rounds: Some(30), planned: 70 },
+    Slice { scenario: "lives", rounds: Some(80), planned: 70 },
     Slice { scenario: "torture", rounds: None, planned: 60 },
     Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
@@ -105,7 +107,7 @@ const SLICES: &[Slice] = &[
 const LAST_SLICE: Slice = Slice { scenario: "file-export", rounds: Some(2), planned: 40 };
 
 /// The time planned for all slices together, in seconds.
-const SLICES_PLANNED: u64 = 190;
+const SLICES_PLANNED: u64 = 250;
 
 /// The summary printed at the end.
 struct Summary {

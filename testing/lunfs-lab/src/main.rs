@@ -62,6 +62,14 @@ enum Task {
 }
 
 fn main() -> ExitCode {
+    let words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    if let Some((program, words)) = words.split_first()
+        && let Some(result) = prove::lives::stand_in::run(program, words)
+    {
+        return result
+            .inspect_err(|why| eprintln!("error: {why:#}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     let arguments = Arguments::from_arg_matches(&command_line().get_matches());
     xtask::exit_code(match arguments.unwrap_or_else(|error| error.exit()).task {
         Task::Fuzz(options) => fuzz::run(&options),

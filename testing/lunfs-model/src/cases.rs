@@ -21,6 +21,7 @@ use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
 use crate::timing::{self, Timing};
 use crate::tokens::{self, HandOver};
+use crate::vm_record::{self, VmRecords};
 
 /// The expected result of an exploration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub enum Protocol {
     Identification(Identification),
     /// The move of the records of HA.
     Rehoming(Rehoming),
+    /// The record of a VM, and the copies of its definition.
+    VmRecords(VmRecords),
     /// The move of a plain file.
     FileMove(FileMove),
     /// The return of a fenced host.
@@ -108,6 +111,7 @@ impl Case {
             Protocol::Rejoin(model) => safety_and_goals(model),
             Protocol::Identification(model) => safety_and_goals(model),
             Protocol::Rehoming(model) => safety_and_goals(model),
+            Protocol::VmRecords(model) => safety_and_goals(model),
             Protocol::FileMove(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Pairs(model) => safety_and_goals(model),
@@ -193,6 +197,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(identification::cases());
     cases.extend(guard::cases());
     cases.extend(rehoming::cases());
+    cases.extend(vm_record::cases());
     cases.extend(file_move::cases());
     cases.extend(relocation::cases());
     cases.extend(pairing::cases());

@@ -12,6 +12,7 @@
 //! | `intents` | locking by intent records, late writes of live hosts, positions; untimed |
 //! | `guard` | named locks, their guard and the hold-off |
 //! | `relocation`, `rehoming` | the move of a disk, and of the records of HA, to another volume |
+//! | `vm_record` | the record of a VM, and the copies of its definition on two machines |
 //! | `file_move` | the move of a plain file within a pool |
 //! | `pairing` | promotions, demotions and streams among three sites |
 //! | `lending` | first writes on a guest thread, beside the core |
@@ -48,3 +49,4 @@ pub mod relocation;
 pub mod reservations;
 pub mod timing;
 pub mod tokens;
+pub mod vm_record;

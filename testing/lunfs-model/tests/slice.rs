@@ -41,6 +41,7 @@ tests! {
     (Protocol::Identification(_), _) =>
         no_request_to_another_lun_is_acknowledged_and_each_rule_is_necessary,
     (Protocol::Guarded(_), _) => a_workload_runs_once_and_each_rule_of_the_guard_is_necessary,
+    (Protocol::VmRecords(_), _) => a_vm_keeps_its_disks_and_each_rule_of_records_is_necessary,
     (Protocol::Rehoming(_), _) => the_records_of_ha_move_safely_and_each_rule_is_necessary,
     (Protocol::FileMove(_), _) =>
         a_plain_file_moves_with_all_its_writes_and_each_safeguard_is_necessary,

@@ -130,9 +130,10 @@ const CLI: Layers = &[
 const OPERATIONS: Layers = &[
     &["daemons", "paths", "stored"],
     &["vm_files"],
+    &["managed"],
     &["source"],
     &["subjects"],
-    &["placement", "new_vm"],
+    &["placement", "upkeep"],
     &["saved_vm", "power"],
     &["replicate"],
     &["vm"],
@@ -159,7 +160,9 @@ const VM: Layers = &[
     &["manager", "setup", "qemu_conf"],
     &["libvirt", "proxmox"],
     &["managers"],
-    &["still", "census"],
+    &["summary", "users"],
+    &["records"],
+    &["still", "install", "survey"],
     &["lib"],
 ];
 
@@ -173,6 +176,7 @@ const HA: Layers = &[
     &["guard"],
     &["locks"],
     &["view", "markers"],
+    &["vm_records"],
     &["pools", "domains"],
     &["rehoming"],
     &["agent"],

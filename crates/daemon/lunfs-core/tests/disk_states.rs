@@ -6,7 +6,9 @@ use lunfs_core::token::Occasion;
 use lunfs_core::{
     DiskVersion, FileId, LockWaiter, RenameMode, Result, SetAttr, SourceMode, Volume,
 };
-use lunfs_format::xattr::{NEEDED_BY_XATTR, OFFLOAD_XATTR, SHARED_XATTR, THICK_XATTR};
+use lunfs_format::xattr::{
+    NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLLBACK_XATTR, SHARED_XATTR, THICK_XATTR,
+};
 use lunfs_rules::disk_state::Condition;
 use lunfs_rules::disk_state::Condition::*;
 use lunfs_rules::disk_state::{DiskState, Fact, Operation};
@@ -90,6 +92,7 @@ async fn enter(
         ExportedElsewhere => mark(b, ImagePart::FILE_EXPORT).await?,
         SnapshotRead => mark(b, ImagePart::snapshot(b"s")).await?,
         ArrayCopy => b.files.set_flag(d, OFFLOAD_XATTR, true).await?,
+        RollingBack => b.files.set_flag(d, ROLLBACK_XATTR, true).await?,
         Source => b.files.set_flag(d, NEEDED_BY_XATTR, true).await?,
         Thick => b.files.set_flag(d, THICK_XATTR, true).await?,
         HardLinks => b.dirs.link(d, b.root(), b"second").await.map(drop)?,

@@ -23,6 +23,7 @@ use lunfs_client::location::{self, shown};
 use lunfs_client::terminal::out::{self, outln};
 use lunfs_client::terminal::size::{Change, Size};
 use lunfs_disks::resize::{self, Sizes, checked_size};
+use lunfs_operations::upkeep::ensure_unused;
 use lunfs_paths::resolve::{self, Resolved};
 
 pub use self::delete::{Delete, delete};
@@ -93,6 +94,9 @@ struct Resize {
     /// Allow shrinking: data beyond the new end is lost
     #[arg(long)]
     shrink: bool,
+    /// Shrink it even if a VM uses it
+    #[arg(long, requires = "shrink")]
+    ignore_vm: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -183,8 +187,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
 }
 
-fn resize(Resize { disk, size, shrink, json }: &Resize) -> Result<ExitCode> {
-    let Sizes { old, new } = resize::resize(disk, *size, *shrink)?;
+fn resize(Resize { disk, size, shrink, ignore_vm, json }: &Resize) -> Result<ExitCode> {
+    let admit_shrinking = || if *ignore_vm { Ok(()) } else { ensure_unused(disk) };
+    let Sizes { old, new } = resize::resize(disk, *size, *shrink, admit_shrinking)?;
     if *json {
         out::json(Resized { path: location::absolute(disk), size: new, previous_size: old });
         return Ok(ExitCode::SUCCESS);

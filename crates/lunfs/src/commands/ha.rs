@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use lunfs_api::ha::{self, WorkloadState};
+use lunfs_api::ha;
 use lunfs_client::failure::require;
-use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::out::{self, outln};
 use lunfs_ha::admin::{ensure_no_proxmox, scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::table::{self, Definition};
@@ -187,9 +187,6 @@ fn show(site: &Site, name: &str) -> Result<()> {
 fn remove(sites: &[Site], Named { name, json }: &Named) -> Result<()> {
     let site = scope::of_workload(sites, name)?;
     let last = workloads::remove(site, name)?;
-    if last.kind == "domain" && last.state != WorkloadState::Dormant {
-        errln!("start or add {name} only where it has run last: elsewhere it may have old disks");
-    }
     match json {
         true => out::json(last),
         false => outln!("{name} is no longer under HA"),

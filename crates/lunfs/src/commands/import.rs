@@ -192,7 +192,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
             let result = run_on_vms(options, origins);
             // Other machines learn of the VMs now. After a failure they do from the timer.
             if options.register {
-                drop(lunfs_vm::census::refresh());
+                drop(lunfs_operations::upkeep::exchange());
             }
             return result;
         }

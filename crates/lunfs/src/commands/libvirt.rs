@@ -13,8 +13,10 @@ use clap::Args;
 use lunfs_cli::vm::Attachment;
 use lunfs_client::terminal::out::errln;
 use lunfs_ha::domains::{self, Call, REVERT};
+use lunfs_ha::vm_records;
 use lunfs_vm::attach::socket::Start;
 use lunfs_vm::libvirt::{Domain, exports, incoming, revert, users};
+use lunfs_vm::records::hook::Subject;
 
 use super::guard::launch;
 
@@ -23,7 +25,8 @@ use super::guard::launch;
 pub struct Hook {
     /// Name of the domain, whose XML is on stdin
     domain: OsString,
-    /// prepare, migrate and restore start exports, and release ends them. Others do nothing
+    /// prepare, migrate and restore start exports, and release ends them. started and release
+    /// change the record of its VM. Others do nothing
     operation: String,
     /// The fourth is the reason of a release
     more: Vec<OsString>,
@@ -58,6 +61,11 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
             prepare(&Call { xml, is_incoming: incoming::take(name, xml)?, ..call })?;
         }
         "migrate" | "restore" => prepare_incoming(&Call { xml: &read_xml()?, ..call })?,
+        "started" => {
+            let noted = read_xml()
+                .and_then(|xml| Subject::of(&xml)?.as_ref().map_or(Ok(()), Subject::started));
+            noted.unwrap_or_else(|why| errln!("{why:#}"));
+        }
         // The lock must be released even without the XML.
         "release" => {
             release(&Call { xml: &read_xml().unwrap_or_default(), ..call });
@@ -69,8 +77,22 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 
 /// Takes the lock of a domain that is about to start, if it is under HA, and starts its exports.
 fn prepare(call: &Call<'_>) -> Result<()> {
-    // The lock comes first, so that a refused domain touches no disk.
-    domains::hook(call, launch)?;
+    let subject = Subject::of(call.xml)?;
+    if let Some(Subject { registry, domain, .. }) = &subject
+        && domains::marked_point(call.name)?.is_none()
+    {
+        vm_records::mark(registry, &domain.uuid)?;
+    }
+    // The lock and the record come first, so that a refused domain touches no disk.
+    let is_workload = domains::hook(call, launch)?;
+    match subject {
+        Some(subject) if call.is_incoming => subject.expect_arrival(),
+        Some(subject) => subject.admit(is_workload).or_else(|why| {
+            // That is the cause of an outdated definition, and has another cure.
+            exports::ensure_no_rollback(call.xml).and(Err(why))
+        })?,
+        None => {}
+    }
     start_exports(call, call.is_incoming)?;
     if !call.is_incoming {
         exports::ensure_no_rollback(call.xml)?;
@@ -81,8 +103,15 @@ fn prepare(call: &Call<'_>) -> Result<()> {
 /// Starts the exports of a domain that arrives by a migration, or from a saved state.
 fn prepare_incoming(call: &Call<'_>) -> Result<()> {
     let is_migration = call.operation == "migrate";
-    if is_migration {
-        lunfs_vm::libvirt::wait_until_released(call.xml)?;
+    let subject = Subject::of(call.xml);
+    let is_recorded = matches!(subject, Ok(Some(_)));
+    match subject {
+        Ok(Some(subject)) if !is_migration => {
+            subject.expect_restore().unwrap_or_else(|why| errln!("{why:#}"));
+        }
+        Ok(Some(_)) => lunfs_vm::records::wait_until_released(call.xml)?,
+        // `prepare` fails too.
+        Ok(None) | Err(_) => {}
     }
     match start_exports(call, is_migration) {
         // After a failure of `restore`, libvirt 11.3 deletes the saved memory and reports success.
@@ -92,8 +121,14 @@ fn prepare_incoming(call: &Call<'_>) -> Result<()> {
     }
     domains::hook(call, launch)?;
     // libvirt calls a domain tainted whose XML a hook has changed, so others stay as they are.
-    if is_migration && (exports::has_any(call.xml)? || domains::marked_point(call.name)?.is_some())
-    {
+    let is_ours = || {
+        anyhow::Ok(
+            is_recorded
+                || exports::has_any(call.xml)?
+                || domains::marked_point(call.name)?.is_some(),
+        )
+    };
+    if is_migration && is_ours()? {
         print_xml(&incoming::mark(call.name, call.xml)?)?;
     }
     Ok(())
@@ -109,8 +144,11 @@ fn release(call: &Call<'_>) {
     // A revert needs the exports, which otherwise end once they are unused.
     let ended =
         if call.reason == REVERT { revert::after_end(call.name) } else { exports::end(call.xml) };
-    let lock = domains::hook(call, launch);
-    [ended, lock].into_iter().filter_map(Result::err).for_each(|error| errln!("{error:#}"));
+    let lock = domains::hook(call, launch).map(drop);
+    // Last: no other machine waits for this.
+    let noted = Subject::of(call.xml)
+        .and_then(|subject| subject.map_or(Ok(()), |subject| subject.ended(call.reason)));
+    [ended, lock, noted].into_iter().filter_map(Result::err).for_each(|error| errln!("{error:#}"));
 }
 
 /// Copies the XML of a domain or a disk from stdin to stdout, with its disks switched.

@@ -144,6 +144,8 @@ fn dispatch(command: &Command) -> Result<ExitCode> {
         Command::Remove(Remove { dirs, force, forget, json }) => {
             let removal = Removal { is_forced: *force, forgets: *forget };
             let points = points(dirs)?;
+            // The records of VMs leave with their last disks.
+            lunfs_disks::expected::warn(lunfs_operations::upkeep::follow_moves());
             let record = membership::remove(&points, removal, |pool, member| {
                 remains::prepare_removal(pool, member, lunfs_ha::pools::obstacles)
             })?;

@@ -38,6 +38,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     backup::Archived,
     vm_output::ClonedVm,
     vm_output::DeletedVm,
+    vm_output::RenamedVm,
     vm_output::RolledBack,
     vm_output::TakenSnapshot,
     vm_output::VmSnapshot,
@@ -114,6 +115,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     unmount::Output,
     setup::Output,
     vm::Listing,
+    vm::DescribedVm,
 ];
 
 const LEGEND: &str = "\

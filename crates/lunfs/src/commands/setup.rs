@@ -14,8 +14,8 @@ use lunfs_client::{control, fstab};
 use lunfs_host::array::Sysfs;
 use lunfs_paths::resolve;
 use lunfs_setup::{Missing, Plan, Planned, Request, Verdict, stable_name};
-use lunfs_vm::census;
 use lunfs_vm::setup::{Action, Volume};
+use lunfs_vm::survey;
 
 use crate::source::reader::Reader;
 
@@ -111,7 +111,7 @@ fn of_multipath(source: &Path) -> Result<Option<Missing>> {
 /// Fails if a VM of this machine would lose its files.
 fn ensure_unused(point: &Path) -> Result<()> {
     let is_below = |file: &String| Path::new(file).starts_with(point) || file.starts_with("/@");
-    let mut running = census::known().own.into_iter().filter(|vm| vm.is_running);
+    let mut running = survey::known().own.into_iter().filter(|vm| vm.is_running);
     let user = running.find(|vm| vm.files.iter().any(is_below)).map(|vm| vm.name);
     require!(
         user.is_none(),

@@ -58,6 +58,9 @@ struct Named {
     /// The disk, and a name without / and @
     #[arg(value_name = "DISK@NAME")]
     snapshot: SnapshotAt,
+    /// Even if a stopped VM uses the disk
+    #[arg(long)]
+    ignore_vm: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -189,8 +192,12 @@ fn on_one_mount(snapshots: &[SnapshotAt]) -> Result<(Mount, Vec<SnapshotName>)> 
     Ok((mount, all))
 }
 
-fn roll_back(Named { snapshot: SnapshotAt(disk, name), json }: &Named) -> Result<ExitCode> {
+fn roll_back(options: &Named) -> Result<ExitCode> {
+    let Named { snapshot: SnapshotAt(disk, name), ignore_vm, json } = options;
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
+    if !ignore_vm {
+        lunfs_operations::upkeep::ensure_unused(disk)?;
+    }
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {
         reply.path = location::absolute(disk);

@@ -4,20 +4,37 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use lunfs_api::record;
 use lunfs_cli::vm::VmCommand;
+use lunfs_cli::vm_output::{VmDetails, VmFile};
+use lunfs_client::failure::refuse;
 use lunfs_client::failure::require;
+use lunfs_client::terminal::out::or_dash;
 use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_client::terminal::size::Size;
 use lunfs_client::terminal::table::Table;
 use lunfs_client::terminal::time::duration;
 use lunfs_health::VmRow;
 pub use lunfs_health::VmTable as Listing;
+use lunfs_operations::upkeep;
 use lunfs_sys::timeout::with_timeout;
-use lunfs_vm::census;
 
 use super::status;
 
 const TITLES: [&str; 8] =
     ["VM", "state", "machine", "attachment", "HA", "backup", "replica", "attention"];
+
+record! {
+    /// The output of `vm info`.
+    pub struct DescribedVm {
+        /// Its row of `vm list`.
+        #[key(flatten)]
+        pub row: VmRow,
+        /// What it has on storage.
+        #[key(flatten)]
+        pub details: VmDetails,
+    }
+}
 
 /// Command-line arguments.
 #[derive(Args)]
@@ -34,6 +51,11 @@ enum Command {
     /// List the VMs of all machines: where each runs, what protects it, and what needs attention
     #[command(visible_alias = "ls")]
     List,
+    /// Show a VM with its disks, their space, its snapshots, and what protects it
+    Info {
+        /// The name or the UUID of a domain, or the ID of a VM of Proxmox VE
+        vm: String,
+    },
     #[command(flatten)]
     Other(VmCommand),
 }
@@ -41,7 +63,7 @@ enum Command {
 impl Options {
     /// Whether it changes nothing.
     pub fn only_prints(&self) -> bool {
-        matches!(self.command, Command::List)
+        matches!(self.command, Command::List | Command::Info { .. })
     }
 }
 
@@ -49,22 +71,25 @@ impl Options {
 pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::List => list(options.json)?,
+        Command::Info { vm } => info(vm, options.json)?,
         Command::Other(command) => lunfs_operations::run_vm(command, options.json)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Publishes the VMs of this machine, and reads those of the others.
+/// Keeps the records of VMs and this machine's libvirt in step.
 pub fn publish() -> Result<ExitCode> {
-    let (_, published) = census::refresh()?;
-    published.map(|()| ExitCode::SUCCESS)
+    upkeep::run().map(|()| ExitCode::SUCCESS)
 }
 
-fn list(json: bool) -> Result<()> {
+/// The VMs of all machines, and the time.
+fn listing() -> Result<(Listing, u64)> {
     if rustix::process::geteuid().is_root() {
-        let refresh = || Some(census::refresh().and_then(|(_, published)| published));
-        let refreshed = with_timeout(status::TIMEOUT, refresh).context("a volume does not answer");
-        refreshed.flatten().unwrap_or_else(|why| errln!("{why:#}"));
+        let exchanged = with_timeout(status::TIMEOUT, || Some(upkeep::exchange()));
+        exchanged
+            .context("a volume does not answer")
+            .flatten()
+            .unwrap_or_else(|why| errln!("{why:#}"));
     }
     let diagnosis = status::diagnose(&[], status::TIMEOUT);
     let mut listing = diagnosis.vms();
@@ -72,12 +97,43 @@ fn list(json: bool) -> Result<()> {
     let notes = silent.map(|report| format!("VMs may be missing, since {} is down", report.point));
     listing.vm_notes.extend(notes);
     require!(diagnosis.unexamined.is_none(), NotFound, "{}", diagnosis.summary());
+    Ok((listing, diagnosis.now_ms))
+}
+
+fn list(json: bool) -> Result<()> {
+    let (listing, now_ms) = listing()?;
     match json {
         true => out::json(listing),
-        false => {
-            lines(listing, diagnosis.now_ms, usize::MAX).iter().for_each(|line| outln!("{line}"));
-        }
+        false => lines(listing, now_ms, usize::MAX).iter().for_each(|line| outln!("{line}")),
     }
+    Ok(())
+}
+
+fn info(word: &str, json: bool) -> Result<()> {
+    let (vm, details) = lunfs_operations::details(word)?;
+    let (Listing { vms, .. }, now_ms) = listing()?;
+    let row = vms.into_iter().find(|row| row.name == vm.name && row.uuid == vm.uuid);
+    let Some(row) = row else { refuse!(NotFound, "{} has no disk on a volume", vm.name) };
+    if json {
+        out::json(DescribedVm { row, details });
+        return Ok(());
+    }
+    let used = details.files.iter().filter_map(|file| file.used).sum();
+    let mut facts = Vec::from_iter(TITLES.into_iter().zip(cells(&row, now_ms)));
+    facts.insert(1, ("UUID", row.uuid.unwrap_or_default()));
+    facts.push(("used", Size(used).to_string()));
+    let names = Vec::from_iter(details.snapshots.iter().map(|snapshot| &*snapshot.name));
+    facts.push(("snapshots", if names.is_empty() { "none".into() } else { names.join(", ") }));
+    for (title, text) in facts.iter().filter(|(_, text)| !text.is_empty()) {
+        outln!("{title:12}{text}");
+    }
+    outln!("");
+    let mut table = Table::new(&["drive", "role", ">size", ">used", "file"]);
+    for VmFile { drive, role, path, size, used } in &details.files {
+        let drive = if drive.is_empty() { "-" } else { drive };
+        table.add(&[&drive, role, &or_dash(size.map(Size)), &or_dash(used.map(Size)), path]);
+    }
+    table.print();
     Ok(())
 }
 

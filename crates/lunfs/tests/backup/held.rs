@@ -122,7 +122,7 @@ dumpxml) cat domain.xml ;;
 domstate) echo running ;;
 domfsfreeze) echo $1 >>calls
     (lunfs libvirt-hook vm migrate begin - <domain.xml; echo arrived >>calls) >&- 2>&- &
-    until ls -l /proc/$!/task/*/fd $(pgrep -P $! | sed "s,.*,/proc/&/fd,") | grep -q lunfs/locks
+    until ls -l /proc/$!/task/*/fd $(pgrep -P $! | sed "s,.*,/proc/&/fd,") | grep -q vm-records
     do sleep 0.1; done ;;
 domfsthaw) echo $1 >>calls ;;
 esac"#;

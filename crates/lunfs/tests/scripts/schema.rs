@@ -403,8 +403,14 @@ fn run_machine_commands(all: &mut Comparison<'_>) {
             /etc/libvirt/qemu/v.xml",
     );
     all.run(&["vm add v --attachment file", "backup create --domain v --monitor 1d", "vm list"]);
-    shell("mv a/.lunfs/vms/a a/.lunfs/vms/other; rm -r /run/lunfs-vms/*");
-    all.run(&["status", "vm delete v --dry-run"]);
+    // Another machine has a definition of it too.
+    let other = all.fixture.mount("m");
+    shell(
+        "unshare -m sh -ec 'umount a; mount --move m a; $0 publish-vms' $0; rm -r /run/lunfs-vms/*",
+    );
+    drop(other);
+    all.run(&["status", "vm delete v --dry-run", "vm info v", "disk list", "ls"]);
+    all.run(&["vm rename v u", "vm rename u v"]);
     shell("sed -i s,a/iso,a/added,\\;s,cdrom,disk, /etc/libvirt/qemu/v.xml");
     all.run(&["vm snapshot rollback v one", "vm clone v w", "vm snapshot delete v one"]);
     all.run(&["vm delete v --yes", "vm delete w --yes"]);

@@ -20,7 +20,7 @@ fn a_clone_has_an_identity_of_its_own_and_writes_no_file_of_its_original() {
         [ $(lunfs snapshot list a/vm/d.raw | grep -c lunfs-) = 1 ]");
     assert_eq!(machine.ok("state old"), "variables keys");
     machine.refused("lunfs vm clone vm now", "there is a VM now already");
-    machine.refused("mkdir a/x; echo mine >a/x/x.tpm; lunfs vm clone vm x", "exists");
+    machine.ok("mkdir a/x; echo mine >a/x/x.tpm; lunfs vm clone vm x; grep a/x-2/x-2.tpm $(xml x)");
     machine.refused("echo define >fails; lunfs vm clone vm y", "was not cloned");
     assert_eq!(machine.ok("cat a/x/*; [ ! -e a/y ]"), "mine");
 }
@@ -34,7 +34,7 @@ fn a_deletion_keeps_backups_replicas_and_what_other_vms_use() {
         ln -s vm/linked a/link; domain near a/link");
     // Only the other host knows this VM.
     let other = machine.0.fixture.mount("b");
-    machine.ok("domain far a/vm/far; lunfs publish-vms; rm $(xml far)");
+    machine.on_b("domain far a/vm/far; lunfs publish-vms");
     drop(other);
     machine.refused("lunfs vm delete vm", "add --yes");
     let plan = machine.ok("lunfs vm delete vm --dry-run");
@@ -66,12 +66,15 @@ fn a_deletion_keeps_the_files_of_a_copy_and_of_a_local_image_on_another_machine(
     let machine = Machine::new("vm-twin");
     let other = machine.0.fixture.mount("b");
     machine.ok("domain vm a/vm/own a/vm/common a/vm/base; init; lunfs backup create --domain vm
-        cp $(xml vm) vm.xml; sed -i 's,vm/own,vm/other,; /vm.base/d' $(xml vm)
-        qemu-img create -q -f qcow2 -F raw -b $PWD/a/vm/base top; domain app ./top
-        sed -i s/raw/qcow2/ $(xml app); lunfs publish-vms; rm top $(xml app) $(xml vm)");
-    drop(other);
+        lunfs disk create a/vm/other --size 1M
+        sed 's,vm/own,vm/other,; /vm.base/d' $(xml vm) >twin");
+    machine.on_b(
+        "cp twin $(xml vm); qemu-img create -q -f qcow2 -F raw -b $PWD/a/vm/base top
+        domain app ./top; sed -i s/raw/qcow2/ $(xml app); lunfs publish-vms; rm top
+        refused 'does not descend' lunfs vm delete vm --yes",
+    );
     machine.refused("lunfs backup restore vm --to a/new/ --register", "there is a VM vm");
-    machine.refused("cp vm.xml $(xml vm); lunfs vm add vm", "--last-ran-here");
-    machine.refused("lunfs vm snapshot create vm one", "may be outdated");
-    assert_eq!(machine.ok("lunfs vm delete vm --yes >&2; ls a/vm | xargs"), "base common");
+    assert_eq!(machine.ok("lunfs vm delete vm --yes >&2; ls a/vm | xargs"), "base common other");
+    machine.on_b("rm $(xml app); lunfs publish-vms; grep vm/other $(xml vm)");
+    drop(other);
 }

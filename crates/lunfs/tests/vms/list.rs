@@ -9,7 +9,7 @@ use super::Machine;
 fn the_vms_of_all_machines_are_listed_and_an_unprotected_one_is_no_warning() {
     let machine = Machine::new("vm-list");
     let other = machine.0.fixture.mount("b");
-    machine.ok("domain far a/far; lunfs publish-vms; rm $(xml far)");
+    machine.on_b("domain far a/far; lunfs publish-vms");
     drop(other);
     machine.ok("domain bare a/bare; domain safe a/safe; touch local; domain outside ./local
         lunfs vm add safe; init; lunfs backup create --domain safe --monitor 1d");
@@ -32,14 +32,14 @@ fn the_vms_of_all_machines_are_listed_and_an_unprotected_one_is_no_warning() {
     machine.ok("for n in $(seq 30); do domain n$n a/bare; done; lunfs status | grep 'all 33 VMs'");
 }
 
-/// Without the record, other machines would take the disks of its VMs for unused.
+/// Without the census, other machines would take the disks of its VMs for unused.
 #[test_needs(fuse)]
-fn a_record_is_replaced_if_it_is_damaged_but_not_after_a_failed_read() {
+fn a_census_is_replaced_if_it_is_damaged_but_not_after_a_failed_read() {
     let machine = Machine::new("unread-record");
-    machine.ok("domain vm a/d; lunfs publish-vms; ln -sf gone a/.lunfs/vms/a");
+    machine.ok("touch local; domain vm ./local; lunfs publish-vms; ln -sf gone a/.lunfs/vms/a");
     machine.refused("lunfs publish-vms", "other machines do not see");
     machine.ok("[ -L a/.lunfs/vms/a ]; rm a/.lunfs/vms/a; truncate -s 4M a/.lunfs/vms/a
-        lunfs publish-vms; grep -aq /a/d a/.lunfs/vms/a");
+        lunfs publish-vms; grep -aq /local a/.lunfs/vms/a");
 }
 
 #[test_needs(fuse)]
@@ -49,13 +49,4 @@ fn an_unreadable_overlay_of_another_machine_may_need_any_disk() {
         attach far "$(drive local.qcow2 "<target dev='vda'/>" | sed s/raw/qcow2/)"
         lunfs publish-vms; rm $(xml far); mv a/.lunfs/vms/a a/.lunfs/vms/other; domain vm a/d"#);
     machine.refused("rmdir local.qcow2; lunfs vm delete vm --yes", "which files far on a uses");
-}
-
-/// A repeated deletion there would take a newer disk at the same path for that of the VM.
-#[test_needs(fuse)]
-fn a_definition_on_another_machine_is_only_to_be_undefined() {
-    let machine = Machine::new("defined-twice");
-    machine.ok("domain vm a/d; lunfs publish-vms; mv a/.lunfs/vms/a a/.lunfs/vms/other");
-    let plan = machine.ok("lunfs vm delete vm --yes");
-    assert!(plan.contains("`virsh undefine --keep-nvram --keep-tpm vm` there"), "{plan}");
 }

@@ -6,9 +6,13 @@
 mod clones;
 mod defaults;
 mod list;
+mod records;
 pub mod setup;
 mod snapshots;
 
+use std::process::Command;
+
+use lunfs_harness::{output_of, stderr_of};
 use serde_json::Value;
 
 use crate::backup::site::Site;
@@ -53,7 +57,12 @@ state() {
         file=$(grep -o "$PWD/[^'<]*\.$end" "$(xml "$1")"); tr -d '\0' <"$file" | grep -ao '[a-z]*$'
     done | xargs
 }
-never() { ! "$@"; }"#;
+never() { ! "$@"; }
+refused() { why=$1; shift; never "$@" 2>said; grep -q "$why" said || { cat said >&2; false; }; }"#;
+
+/// Gives a mount namespace the mount `b` at `a`, and a libvirt and notes of its own.
+const SECOND_MACHINE: &str = "umount a; mount --move b a; mkdir -p b.libvirt b.lib /var/lib/lunfs
+    mount --bind b.libvirt /etc/libvirt/qemu; mount --bind b.lib /var/lib/lunfs";
 
 /// A machine with a volume at `a`.
 struct Machine(Site);
@@ -73,6 +82,18 @@ impl Machine {
     #[track_caller]
     fn refused(&self, line: &str, why: &str) {
         self.0.refused(&format!("{FUNCTIONS}\n{line}"), why);
+    }
+
+    /// Runs a line on a second machine, whose host has the volume mounted at `b`.
+    #[track_caller]
+    fn on_b(&self, line: &str) -> String {
+        let sh = self.0.shell(&format!("{SECOND_MACHINE}\n{FUNCTIONS}\n{line}"));
+        let mut unshare = Command::new("unshare");
+        unshare.arg("--mount").arg(sh.get_program()).args(sh.get_args());
+        unshare.envs(sh.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let output = output_of(unshare.current_dir(&self.0.fixture.0));
+        assert!(output.status.success(), "{line}: {}", stderr_of(&output));
+        String::from_utf8_lossy(&output.stdout).trim().into()
     }
 
     #[track_caller]

@@ -106,7 +106,7 @@ fn nothing_sees_a_vm_whose_rollback_was_killed_until_that_is_repeated() {
     let machine = Machine::new("vm-killed");
     machine.ok(&format!("{VM}; {SNAPSHOT}; init; echo define >kills; never {ROLLBACK}; rm kills"));
     // As after a kill between its two disks.
-    machine.ok("lunfs snapshot rollback a/vm/d@lunfs-vm-one");
+    machine.ok("lunfs snapshot rollback --ignore-vm a/vm/d@lunfs-vm-one");
     for line in [
         "on vm || { touch on-vm; off vm; exit 1; }",
         "lunfs backup create --domain vm",
@@ -114,6 +114,7 @@ fn nothing_sees_a_vm_whose_rollback_was_killed_until_that_is_repeated() {
         "lunfs vm snapshot create vm two",
         "lunfs vm snapshot delete vm one",
         "lunfs vm clone vm new",
+        "lunfs attach --vm start a/vm/d",
     ] {
         machine.refused(line, "unfinished rollback");
     }
@@ -126,7 +127,7 @@ fn a_restore_registers_its_domain_as_an_add_would() {
     let machine = Machine::new("vm-register");
     machine.ok("domain vm a/vm/d; init; lunfs backup create --domain vm; cp a/vm/d d1");
     let restore = "lunfs backup restore vm --to a/new/ --register";
-    machine.refused(restore, "has a domain vm already");
+    machine.refused(restore, "there is a VM vm already");
     machine.ok(&format!(
         "[ ! -e a/new/d ]; lunfs vm delete vm --yes; {restore}; cmp d1 a/new/d; on vm; off vm"
     ));

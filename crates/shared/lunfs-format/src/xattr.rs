@@ -53,6 +53,8 @@ pub const POINT_XATTR: &[u8] = b"trusted.lunfs-point.";
 pub const COUNTER_XATTR: &[u8] = b"trusted.lunfs-points.";
 /// Followed by the hash of a snapshot's name and a number: a part of its point's definition.
 pub const DEFINITION_XATTR: &[u8] = b"trusted.lunfs-definition.";
+/// On each disk and state file that only one VM writes: the UUID of that VM (R56).
+pub const VM_XATTR: &[u8] = b"trusted.lunfs-vm";
 /// On each disk of a VM whose rollback is unfinished: the name of that snapshot.
 pub const ROLLBACK_XATTR: &[u8] = b"trusted.lunfs-rollback";
 /// On a replica: each change asks its receiver to end.

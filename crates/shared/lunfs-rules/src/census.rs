@@ -1,12 +1,14 @@
-//! What a machine tells the others of its VMs (docs/reference/format.md).
+//! What machines know of each other's VMs (docs/reference/format.md).
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use crate::Stored;
+use crate::vm_record::{Phase, VmRecord};
 
-/// The VMs of one machine. Each of its volumes has this record.
+/// The VMs of one machine that no [`VmRecord`] stands for, or all while a host of 0.7.0 is mounted.
+/// Each of its volumes has this record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Census {
@@ -14,6 +16,8 @@ pub struct Census {
     pub host: String,
     /// By name.
     pub vms: Vec<KnownVm>,
+    /// The machine keeps records of VMs, which 0.7.0 does not.
+    pub has_records: bool,
 }
 
 impl Stored for Census {
@@ -21,7 +25,7 @@ impl Stored for Census {
 }
 
 /// A VM as its manager on one machine has it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnownVm {
     /// The name of a domain, or `vm/ID`.
@@ -59,10 +63,43 @@ pub struct KnownVm {
 pub struct Survey {
     /// Its own VMs.
     pub own: Vec<KnownVm>,
-    /// The records of other machines, by the encoded mount point of their volume.
+    /// The records of VMs, without their definitions, by the encoded mount point of their volume.
+    pub records: Vec<(String, VmRecord)>,
+    /// The censuses of other machines, by the encoded mount point of their volume.
     pub others: Vec<(String, Census)>,
     /// When it has read those, since 1970; 0 if it never has.
     pub read_ms: u64,
     /// Why some of this is missing.
     pub failures: Vec<String>,
+}
+
+impl Survey {
+    /// The record of a VM, with the mount point of its volume.
+    pub fn record(&self, uuid: &str) -> Option<&(String, VmRecord)> {
+        self.records.iter().find(|(_, record)| record.vm.uuid == uuid)
+    }
+
+    /// The names of the VMs that use a disk, by its path and the UUID that it names.
+    pub fn users_of(&self, path: &str, owner: Option<&str>) -> Vec<String> {
+        let records = self.records.iter().map(|(_, record)| record);
+        let recorded = records.filter(|it| it.phase != Phase::Deleted).map(|record| &record.vm);
+        let published = self.others.iter().flat_map(|(_, census)| &census.vms);
+        let others = self.own.iter().chain(published).filter(|vm| self.record(&vm.uuid).is_none());
+        // In a pool or after a move, only the last part of its path stays.
+        let file_name = path.rsplit('/').next();
+        let mut names = BTreeSet::new();
+        let mut is_owner_known = owner.is_none_or(|owner| self.record(owner).is_some());
+        for vm in recorded.chain(others) {
+            let is_owner = owner == Some(&vm.uuid);
+            is_owner_known |= is_owner;
+            let has_name = || vm.files.iter().any(|file| file.rsplit('/').next() == file_name);
+            if vm.files.contains(path) || is_owner && has_name() {
+                names.insert(vm.name.clone());
+            }
+        }
+        if !is_owner_known {
+            names.extend(owner.map(String::from));
+        }
+        names.into_iter().collect()
+    }
 }

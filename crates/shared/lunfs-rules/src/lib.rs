@@ -37,6 +37,7 @@ pub mod relocation;
 pub mod snapshot_names;
 mod stored;
 pub mod vm_files;
+pub mod vm_record;
 
 pub use advice::{Advice, quoted};
 pub use instant::Instant;

@@ -6,8 +6,8 @@ use super::plan::Plan;
 use super::{
     MOUNTS, Measurement, Params, Prerequisite, callers, copy_tree, demo, disk_many, disk_sizes,
     disk_states, disk_verify, disks, exhaustive, guest, ha, kill_daemon, kill_group, last_release,
-    lifecycle, locks, nbd, package, qemu, readme, reports, san, stop, suites, tools, torture, vmfs,
-    vmware, watch,
+    lifecycle, lives, locks, nbd, package, qemu, readme, reports, san, stop, suites, tools,
+    torture, vmfs, vmware, watch,
 };
 use crate::released::LAST;
 
@@ -368,6 +368,20 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         plan: Plan::takes(5),
         needs: &[Prerequisite::Root, Prerequisite::Fuse, Prerequisite::Guest],
         run: ha::state::run,
+    },
+    Scenario {
+        name: "lives",
+        about: "VMs stay what their user expects through random lives, slips, kills and races",
+        plan: Plan::takes(6).rounds(lives::STEPS),
+        needs: MOUNTS,
+        run: lives::run,
+    },
+    Scenario {
+        name: "lives-libvirt",
+        about: "the same under a real libvirt, on both attachments",
+        plan: Plan::takes(8).rounds(lives::LIBVIRT_STEPS),
+        needs: MOUNTS,
+        run: lives::run_under_libvirt,
     },
     Scenario {
         name: "recipes",

@@ -23,6 +23,7 @@ mod last_release;
 mod ledger;
 mod lifecycle;
 mod list;
+pub mod lives;
 mod locks;
 mod nbd;
 mod package;

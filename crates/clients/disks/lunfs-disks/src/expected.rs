@@ -227,6 +227,22 @@ impl Expectations {
         first
     }
 
+    /// Gives the expectations of a VM its name.
+    pub fn rename(&mut self, uuid: &str, name: &str) -> Result<()> {
+        let mut changes = Vec::new();
+        for (index, (_, list)) in self.lists.iter().enumerate() {
+            let own = list.expected.iter().filter(|found| found.subject.uuid == uuid);
+            for old in own.filter(|found| found.subject.name != name) {
+                let subject = Subject { name: name.into(), ..old.subject.clone() };
+                if list.expected.iter().all(|other| other.subject != subject) {
+                    changes.push((index, Change::Expect(Expectation { subject, ..old.clone() })));
+                }
+                changes.push((index, Change::Forget(old.subject.clone())));
+            }
+        }
+        self.change(&changes)
+    }
+
     /// Removes one expectation, and none of another VM that has its name.
     pub fn forget_exactly(&mut self, subject: &Subject) -> Result<()> {
         let found = self.named(subject).into_iter().filter(|(_, found)| found.subject == *subject);

@@ -36,8 +36,14 @@ pub fn checked_size(size: u64) -> Result<u64> {
     Ok(size)
 }
 
-/// Changes the size of a disk. It shrinks only with `may_shrink`, and if no image needs it.
-pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
+/// Changes the size of a disk. It shrinks only with `may_shrink`, and if neither an image nor
+/// `admit_shrinking` objects.
+pub fn resize(
+    disk: &Path,
+    change: Change,
+    may_shrink: bool,
+    admit_shrinking: impl Fn() -> Result<()>,
+) -> Result<Sizes> {
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     let shown = shown(disk);
     for _ in 0..RESIZE_ATTEMPTS {
@@ -56,6 +62,7 @@ pub fn resize(disk: &Path, change: Change, may_shrink: bool) -> Result<Sizes> {
         }
         if new < old {
             backing::ensure_unneeded(&resolve::disk(disk)?, backing::Change::Removal)?;
+            admit_shrinking()?;
         }
         if resize_from(&mount, &path, old, new)? {
             return Ok(Sizes { old, new });

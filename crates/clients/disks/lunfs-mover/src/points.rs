@@ -14,7 +14,7 @@ use lunfs_api::request;
 use lunfs_api::transfer::Version;
 use lunfs_client::disk::Disk;
 use lunfs_format::xattr::{
-    DEFINITION_XATTR, ORIGINAL_XATTR, POINT_XATTR, ROLLBACK_XATTR, TOGETHER_XATTR,
+    DEFINITION_XATTR, ORIGINAL_XATTR, POINT_XATTR, ROLLBACK_XATTR, TOGETHER_XATTR, VM_XATTR,
 };
 use serde::{Deserialize, Serialize};
 
@@ -216,6 +216,7 @@ pub(crate) fn carry(source: &Disk, target: &Disk) -> Result<()> {
     copy(ORIGINAL_XATTR)?;
     copy(ROLLBACK_XATTR)?;
     copy(TOGETHER_XATTR)?;
+    copy(VM_XATTR)?;
     // Before the move commits: after a crash in between, only the old disk would have them.
     target.call(request::Sync).map(drop)
 }

@@ -25,7 +25,6 @@ use lunfs_mover::room::Room;
 use lunfs_mover::target::{self, Target};
 use lunfs_mover::traits::{self, Scope};
 use lunfs_mover::{instant, pairs, snapshots};
-use lunfs_operations::new_vm::ensure_unknown;
 use lunfs_operations::paths::if_disk;
 use lunfs_operations::placement::{self, Beside};
 use lunfs_operations::power;
@@ -36,8 +35,9 @@ use lunfs_restic::lock::Held;
 use lunfs_restic::repository::{Damage, Repository, is_damage};
 use lunfs_rules::advice;
 use lunfs_sys::text::decode;
-use lunfs_vm::libvirt::{self, Libvirt, Xml};
-use lunfs_vm::{Hypervisor as _, NewVm, proxmox};
+use lunfs_vm::Identity;
+use lunfs_vm::libvirt;
+use lunfs_vm::{NewVm, proxmox};
 
 use crate::catalogue::{Backup, Catalogue};
 use crate::manifest::{Contents, Layout, MANIFEST, Manifest, Proof, chunk_for, unless_lost};
@@ -130,8 +130,7 @@ fn new_domain(vm: Option<&Definition>) -> Result<NewVm> {
     let text = vm.map(|vm| vm.text(DEFINITION)).transpose()?.flatten();
     let (vm, text) = vm.zip(text).context("--register needs the backup of a domain of libvirt")?;
     let new = NewVm { name: vm.name.clone(), definition: text.into(), ..NewVm::default() };
-    Libvirt.reserve(&new)?;
-    ensure_unknown(&new.name, &Xml::parse(text)?.uuid()).map(|()| new)
+    lunfs_vm::reserve(&new).map(|()| new)
 }
 
 fn ensure_free(new: &Disk) -> Result<()> {
@@ -190,12 +189,13 @@ impl Restore<'_> {
         let beside = beside.inspect_err(|_| new_vm.iter().for_each(RestoredVm::say_unfinished))?;
         if let (Some(domain), Some(path)) = (&domain, &beside) {
             let definition = std::fs::read_to_string(decode(path))?;
-            Libvirt.define(&NewVm { definition, ..domain.clone() }).with_context(|| {
-                format!(
-                    "its disks are complete; remove the cause, and run `{}`",
-                    libvirt::define_command(path)
-                )
-            })?;
+            lunfs_vm::install(&NewVm { definition, ..domain.clone() }, Identity::New, None)
+                .with_context(|| {
+                    format!(
+                        "its disks are complete; remove the cause, and run `{}`",
+                        libvirt::define_command(path)
+                    )
+                })?;
         }
         let next = match (&new_vm, &beside, manifest.vmid) {
             _ if let Some(domain) = &domain => {

@@ -15,6 +15,7 @@ use lunfs_client::terminal::out::errln;
 use lunfs_operations::placement;
 use lunfs_operations::stored::{CONFIG, Definition, FIREWALL, Stored};
 use lunfs_restic::id::{Id, random};
+use lunfs_vm::Identity;
 use lunfs_vm::proxmox::config::{Config, VmCopy};
 use lunfs_vm::proxmox::{self, Proxmox};
 use lunfs_vm::{Claim, File, Hypervisor as _, NewVm, Role};
@@ -142,7 +143,7 @@ impl<'a> RestoredVm<'a> {
             for (_, new) in targets {
                 new.ensure_free().context("nothing is overwritten")?;
             }
-            Proxmox.reserve(&self.with_disks(targets))?;
+            lunfs_vm::reserve(&self.with_disks(targets))?;
         }
         // Once the ID is ours, and before any disk: after a crash, no VM starts unprotected.
         let Some(rules) = self.definition.files.get(FIREWALL) else { return Ok(()) };
@@ -164,7 +165,7 @@ impl<'a> RestoredVm<'a> {
     /// Lets the VM start. Returns the path of its configuration.
     pub fn release(&self, targets: &[(&Stored, &Disk)]) -> Result<String> {
         let vmid = self.vmid;
-        let defined = Proxmox.define(&self.with_disks(targets));
+        let defined = lunfs_vm::install(&self.with_disks(targets), Identity::New, None);
         defined.with_context(|| format!("the disks are complete, but the VM {vmid} is locked"))?;
         if vmid != self.old_vmid {
             let old = self.old_vmid;

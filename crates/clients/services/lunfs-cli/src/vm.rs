@@ -17,7 +17,7 @@ use crate::replicate::{Destination, Link};
 pub enum VmCommand {
     /// Give a domain of libvirt exports, and put its UEFI variables and TPM on the volume
     ///
-    /// Its disks must be on a volume. Run this on the machine where it has last run. A domain that
+    /// Its disks must be on a volume. A VM of another machine is defined on this one. A domain that
     /// runs gets the exports at its next start, and its state moves only while it is shut off.
     Add(Add),
     /// Create, list, roll back and delete the snapshots of a whole VM
@@ -28,6 +28,8 @@ pub enum VmCommand {
     /// Its disks are clones, which take no time and no space. It gets a new UUID, new MAC
     /// addresses and a new TPM.
     Clone(CloneVm),
+    /// Give a stopped VM another name on all machines, with its HA and its expectations
+    Rename(Rename),
     /// Delete a stopped VM with its disks, its entry in HA and its expectations
     ///
     /// Its backups, its replicas, its media and the disks that another VM uses stay. All that is
@@ -80,9 +82,13 @@ pub struct Add {
     /// Also put it under HA. If it is shut off, it stays so until `lunfs ha start`
     #[arg(long)]
     pub ha: bool,
-    /// Take the UEFI variables and the TPM of this machine, although others may have their own
+    /// Take the definition, the UEFI variables, the TPM and the saved memory of this machine for
+    /// the current ones, although its record says otherwise or does not know
     #[arg(long)]
     pub last_ran_here: bool,
+    /// Take its disks from the other VMs that write them too, which then cannot start
+    #[arg(long)]
+    pub take_disks: bool,
 }
 
 /// A subcommand of `lunfs vm snapshot`.
@@ -148,6 +154,15 @@ pub struct CloneVm {
     /// Also put the new VM under HA. It stays shut off until `lunfs ha start`
     #[arg(long)]
     pub ha: bool,
+}
+
+/// The arguments of `vm rename`.
+#[derive(Args)]
+pub struct Rename {
+    /// The name of the domain
+    pub vm: String,
+    /// Its new name
+    pub name: String,
 }
 
 /// The arguments of `vm delete`.

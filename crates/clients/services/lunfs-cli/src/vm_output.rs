@@ -97,6 +97,40 @@ record! {
         pub disks: Vec<String>,
     }
 
+    /// The output of `vm rename`.
+    pub struct RenamedVm {
+        /// The name of the domain.
+        pub name: String,
+        /// The name that it had.
+        pub previous_name: String,
+        /// Its UUID.
+        pub uuid: String,
+    }
+
+    /// What a VM has on storage.
+    pub struct VmDetails {
+        /// Its drives and its state, now and at its next start.
+        pub files: Vec<VmFile>,
+        /// The oldest first.
+        pub snapshots: Vec<VmSnapshot>,
+    }
+
+    /// A file of a VM.
+    pub struct VmFile {
+        /// The name of its drive, such as `vda`; empty if it is no drive.
+        pub drive: String,
+        /// `disk`, `backing`, `medium`, `variables` or `tpm`.
+        pub role: String,
+        /// Its path, or the name of its device.
+        pub path: String,
+        /// Its size; null if it is missing, or no file.
+        #[unit(bytes)]
+        pub size: Option<u64>,
+        /// What deleting it with its snapshots frees; null unless it is a lunfs disk.
+        #[unit(bytes)]
+        pub used: Option<u64>,
+    }
+
     /// The output of `vm delete`.
     pub struct DeletedVm {
         /// The name of the domain.
@@ -112,7 +146,8 @@ record! {
         pub expected: Vec<Subject>,
         /// Its files that stay.
         pub kept: Vec<KeptFile>,
-        /// The other machines that keep a definition of it.
+        /// The other machines that have a definition of it. Their timers remove that, but not under
+        /// lunfs 0.7.0.
         #[each("the name of a host")]
         pub machines: Vec<String>,
     }

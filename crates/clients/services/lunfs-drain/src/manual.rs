@@ -23,7 +23,8 @@ use lunfs_paths::pool::{Member, tree};
 use lunfs_paths::resolve::{self, NameOnMember, typed};
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
-use lunfs_vm::census;
+use lunfs_vm::records::census::Everyone;
+use lunfs_vm::records::{Registry, copies, upkeep};
 
 use crate::checks::hosts_without;
 use crate::queue::{Manual, Move, Queue};
@@ -75,9 +76,12 @@ pub fn ends(source: &Path, to: &Path, new: PathBuf) -> Result<[PathBuf; 2]> {
 
 /// Whether a VM of any machine has the disk by its present path, and so needs a link there.
 fn is_named_by_vm(disk: &Disk) -> Result<bool> {
-    let (survey, _unpublished) = census::refresh()?;
-    let elsewhere = survey.others.iter().flat_map(|(_, other)| &other.vms);
-    let mut all = survey.own.iter().chain(elsewhere);
+    let registry = Registry::open()?;
+    // What this fails to store is still in libvirt's files.
+    drop(copies::store_all(&registry));
+    let everyone = Everyone::read(&registry)?;
+    let recorded = everyone.entries.iter().map(|entry| &entry.record.vm);
+    let mut all = recorded.chain(&everyone.own).chain(everyone.others.iter().map(|(_, vm)| vm));
     // A needless link does no harm.
     Ok(all.any(|vm| vm.is_unreadable || vm.files.contains(&disk.shown())))
 }
@@ -108,6 +112,8 @@ pub fn run(source: &Disk, to: &Disk, limits: Limits, options: &Options) -> Resul
     if result.is_ok() || has_left_nothing().unwrap_or(false) {
         order.inspect(Order::remove);
     }
+    // After a failure, the timer moves the record of its VM.
+    drop(Registry::open().map(|registry| upkeep::follow_moves(&registry, true)));
     result
 }
 

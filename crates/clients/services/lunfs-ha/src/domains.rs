@@ -93,8 +93,9 @@ pub(crate) fn missing_state(name: &str, needs: &Needs) -> Option<Cause> {
     Some(Cause::new(Kind::NoFile, text))
 }
 
-/// Does libvirt's operation for a domain, if that is under HA. An error refuses its start.
-pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
+/// Does libvirt's operation for a domain, if that is under HA. An error refuses its start. Returns
+/// whether it has prepared a workload.
+pub fn hook(call: &Call<'_>, launch: Launch) -> Result<bool> {
     let (name, xml) = (call.name, Xml::parse(call.xml)?);
     let domain = Domain { name: name.into(), uuid: xml.uuid() };
     if call.operation == "prepare" {
@@ -103,13 +104,13 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
     let Some(site) = marked_point(name)?.map(|point| home_of(Site::new(point, launch), name))
     else {
         // `ha remove` leaves a running domain its ticket, which the guard ends.
-        return Ok(());
+        return Ok(false);
     };
     match call.operation {
         "prepare" => {
-            let Some(workload) = workload_of(&site, &domain, &xml)? else { return Ok(()) };
+            let Some(workload) = workload_of(&site, &domain, &xml)? else { return Ok(false) };
             let start = Start { site: &site, domain: &domain, workload: &workload, xml: &xml };
-            start.prepare(call.is_incoming)
+            start.prepare(call.is_incoming).map(|()| true)
         }
         "restore" if workload_of(&site, &domain, &xml)?.is_some() => refuse!(
             Invalid,
@@ -119,9 +120,10 @@ pub fn hook(call: &Call<'_>, launch: Launch) -> Result<()> {
             start = advice!("lunfs ha start {}", name)
         ),
         "release" => {
-            tickets(&site, &domain)?.iter().try_for_each(|ticket| release(&site, ticket, call))
+            tickets(&site, &domain)?.iter().try_for_each(|ticket| release(&site, ticket, call))?;
+            Ok(false)
         }
-        _ => Ok(()),
+        _ => Ok(false),
     }
 }
 

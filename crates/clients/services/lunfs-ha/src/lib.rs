@@ -22,6 +22,7 @@
 //! | `guard` | the process that freezes, kills and observes |
 //! | `locks` | taking and releasing a named lock |
 //! | `view`, `markers` | reading the state of HA; what libvirt's hook knows of it |
+//! | `vm_records` | keeps the record of a VM in step with its workload |
 //! | `pools` | what HA has on the members of a pool |
 //! | `domains` | libvirt's hook |
 //! | `rehoming` | moves workloads to the records of another volume |
@@ -52,3 +53,4 @@ pub mod storage;
 pub mod table;
 pub mod ticket;
 pub mod view;
+pub mod vm_records;

@@ -12,8 +12,10 @@ use lunfs_client::local_files;
 use lunfs_rules::advice;
 use lunfs_rules::ha::definition::{Disks, Origin, Refusal, Sources, Version};
 use lunfs_rules::ha::lock::{Entry, Record};
+use lunfs_rules::vm_record;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_vm::libvirt::{self, Domain, Xml};
+use lunfs_vm::records::copies;
 
 use crate::domain_lock::DomainLock;
 use crate::site::Site;
@@ -77,6 +79,12 @@ impl<'d> Local<'d> {
     }
 
     fn note(&self, origin: &Origin) -> Result<()> {
+        if !origin.is_behind && !self.domain.uuid.is_empty() {
+            // The record of its VM goes by this once the domain has left HA.
+            let config = Some(origin.config);
+            let noted = vm_record::Origin { stored: origin.stored, config, ..Default::default() };
+            warn(&self.domain.name, copies::note(&self.domain.uuid, Some(&noted)));
+        }
         let (path, text) = (origin_of(&self.domain.name), serde_json::to_string(origin)?);
         if fs::read_to_string(&path).is_ok_and(|old| old == text) {
             return Ok(());

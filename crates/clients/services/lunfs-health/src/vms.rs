@@ -10,6 +10,7 @@ use lunfs_api::reply::HostState;
 use lunfs_api::watchlist::Routine;
 use lunfs_client::terminal::time::duration;
 use lunfs_rules::census::{KnownVm, Survey};
+use lunfs_rules::vm_record::{Phase, VmRecord};
 
 use crate::expected::ExpectedRow;
 use crate::problem::{Level, Problem};
@@ -38,9 +39,10 @@ record! {
         /// Null if it is unknown.
         pub uuid: Option<String>,
         /// `running`, `stopped` or `unknown`; under HA any state of `ha status`. That of a VM
-        /// outside HA on another machine may be two minutes old.
+        /// outside HA on another machine may be a minute old, and two under Proxmox VE.
         pub state: String,
-        /// The host that runs it, or else those that have its definition.
+        /// The host that runs it, or has run or added it last. Without a record, all that have its
+        /// definition.
         #[each("the name of a host")]
         pub machines: Vec<String>,
         /// How it reaches its disks on volumes; empty if that is unknown.
@@ -70,6 +72,7 @@ struct Sighting<'s> {
     host: &'s str,
     /// Otherwise the machine may have stopped since it has said that the VM runs.
     is_current: bool,
+    is_running: bool,
     vm: &'s KnownVm,
 }
 
@@ -94,19 +97,51 @@ fn sightings<'s>(reports: &'s [Report], survey: &'s Survey, is_fresh: bool) -> V
         }
     }
     let here = (own.first().copied().unwrap_or_default(), (true, &survey.own));
+    let mut recorded = Vec::new();
+    for (point, record) in survey.records.iter().filter(|(_, it)| it.phase == Phase::Ready) {
+        let Some(report) = reports.iter().find(|report| report.point == *point) else { continue };
+        let host = &*record.machine;
+        recorded.push(Sighting {
+            host,
+            is_current: is_fresh && hosts_of(report).any(|live| live == host),
+            // This machine knows better.
+            is_running: record.vm.is_running && !own.contains(&host),
+            vm: &record.vm,
+        });
+    }
     let of_machine = |(host, (is_current, vms)): (&'s str, (bool, &'s Vec<KnownVm>))| {
         let on_volumes = vms.iter().filter(|vm| {
             !vm.attachments.is_empty() || vm.is_unreadable || !vm.missing_storages.is_empty()
         });
-        on_volumes.map(move |vm| Sighting { host, is_current, vm })
+        // A record stands for all copies that do not run.
+        let counting = on_volumes.filter(|vm| vm.is_running || !has_record(survey, vm));
+        counting.map(move |vm| Sighting { host, is_current, is_running: vm.is_running, vm })
     };
-    [here].into_iter().chain(machines).flat_map(of_machine).collect()
+    recorded.extend([here].into_iter().chain(machines).flat_map(of_machine));
+    recorded
+}
+
+/// Whether a record stands for a VM. Proxmox VE lets several have one UUID.
+fn has_record(survey: &Survey, vm: &KnownVm) -> bool {
+    let record = survey.record(&vm.uuid);
+    record.is_some_and(|(_, record)| !vm.name.contains('/') || record.vm.name == vm.name)
+}
+
+/// What an administrator should know of the definitions of a VM.
+fn remarks_on(record: &VmRecord) -> Vec<String> {
+    let conflict = |host| format!("its definition on {host} is in conflict with the stored one");
+    let mut all = Vec::from_iter(record.conflicts.iter().map(conflict));
+    let is_defined = record.copies.contains(&record.machine) || record.vm.is_running;
+    if !is_defined && !record.is_under_ha() && !record.vm.name.contains('/') {
+        all.push("`lunfs vm add` defines it on a machine again".into());
+    }
+    all
 }
 
 /// The row of one VM, from its definitions.
 fn row_of(all: &[Sighting<'_>]) -> VmRow {
-    let running = all.iter().find(|seen| seen.is_current && seen.vm.is_running);
-    let in_doubt = all.iter().find(|seen| seen.vm.is_running);
+    let running = all.iter().find(|seen| seen.is_current && seen.is_running);
+    let in_doubt = all.iter().find(|seen| seen.is_running);
     let vm = running.or(in_doubt).unwrap_or(&all[0]).vm;
     let (state, on) = match (running, in_doubt) {
         (Some(seen), _) => ("running", std::slice::from_ref(seen)),
@@ -119,7 +154,11 @@ fn row_of(all: &[Sighting<'_>]) -> VmRow {
         title: vm.title.clone(),
         uuid: Some(vm.uuid.clone()).filter(|uuid| !uuid.is_empty()),
         state: state.into(),
-        machines: on.iter().map(|seen| seen.host.into()).collect(),
+        machines: on
+            .iter()
+            .filter(|seen| !seen.host.is_empty())
+            .map(|seen| seen.host.into())
+            .collect(),
         attachments: vm.attachments.iter().cloned().collect(),
         ha: vm.has_managers_ha,
         attention: vm.remarks.clone(),
@@ -129,8 +168,9 @@ fn row_of(all: &[Sighting<'_>]) -> VmRow {
 
 /// The row of a VM, which is added if no machine has published that. An empty UUID fits any.
 fn find<'r>(rows: &'r mut Vec<VmRow>, name: &str, uuid: &str) -> &'r mut VmRow {
-    let fits = |row: &VmRow| {
-        row.name == name && (uuid.is_empty() || row.uuid.as_ref().is_none_or(|own| own == uuid))
+    let fits = |row: &VmRow| match &row.uuid {
+        Some(own) if !uuid.is_empty() => own == uuid && (row.name == name || !name.contains('/')),
+        _ => row.name == name,
     };
     let index = rows.iter().position(fits).unwrap_or_else(|| {
         let uuid = Some(uuid.into()).filter(|uuid: &String| !uuid.is_empty());
@@ -207,7 +247,8 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
     let is_fresh = now_ms.saturating_sub(survey.read_ms) <= AGE_MAX_MS;
     let mut by_vm: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for seen in sightings(reports, survey, is_fresh) {
-        by_vm.entry((&seen.vm.name, &seen.vm.uuid)).or_default().push(seen);
+        let name = if has_record(survey, seen.vm) { "" } else { &seen.vm.name };
+        by_vm.entry((name, &seen.vm.uuid)).or_default().push(seen);
     }
     let mut writers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for vm in by_vm.values().flatten().map(|seen| seen.vm) {
@@ -219,6 +260,10 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
     for all in by_vm.values() {
         let mut row = row_of(all);
         let own = all[0].vm;
+        if let Some((_, record)) = survey.record(&own.uuid) {
+            row.ha |= record.is_under_ha();
+            row.attention.extend(remarks_on(record));
+        }
         // virt-clone makes such a pair.
         let mut rivals =
             own.exclusive.iter().flat_map(|path| writers[path].iter().map(move |vm| (path, vm)));

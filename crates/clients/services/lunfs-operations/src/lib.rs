@@ -6,9 +6,10 @@
 //! |---|---|
 //! | [`daemons`], [`paths`], [`stored`] | restarts; names; a VM as it is stored |
 //! | [`vm_files`] | what is kept of a VM |
+//! | [`managed`] | opens a VM, on any machine |
 //! | [`source`] | the disks of a VM, and their snapshot |
 //! | [`subjects`] | what a run works on |
-//! | [`placement`], [`new_vm`] | the paths and the name of a new VM |
+//! | [`placement`], [`upkeep`] | the paths of a new VM; what the timer does for the records |
 //! | `saved_vm`, [`power`] | a VM in the record of a snapshot; stopping and starting it |
 //! | `replicate` | replication, failovers and switches |
 //! | `vm` | `lunfs vm` |
@@ -17,7 +18,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod daemons;
-pub mod new_vm;
+pub mod managed;
 pub mod paths;
 pub mod placement;
 pub mod power;
@@ -26,6 +27,7 @@ mod saved_vm;
 pub mod source;
 pub mod stored;
 pub mod subjects;
+pub mod upkeep;
 mod vm;
 pub mod vm_files;
 
@@ -34,6 +36,8 @@ use lunfs_cli::replicate::Replicate;
 use lunfs_cli::vm::VmCommand;
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out;
+
+pub use self::vm::info::details;
 
 /// Runs a subcommand of `lunfs vm`.
 pub fn run_vm(command: &VmCommand, json: bool) -> Result<()> {

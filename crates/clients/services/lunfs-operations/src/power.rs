@@ -47,11 +47,6 @@ pub fn start_command(name: &str) -> Result<String> {
     Ok(manager_of(name).start_command(name))
 }
 
-/// If a VM is under HA, returns the volume of its records. Fails if it runs on another machine.
-pub fn site_of_ha(name: &str) -> Result<Option<Site>> {
-    if is_under_ha(name)? { workloads::fetch_domain(name) } else { Ok(None) }
-}
-
 /// Has a guest shut down, and waits for that. It is never killed, which would lose its caches.
 pub fn shut_down(name: &str, ha: Option<&Site>, limit: Duration) -> Result<()> {
     let manager = manager_of(name);

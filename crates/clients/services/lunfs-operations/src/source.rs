@@ -9,8 +9,9 @@ use lunfs_client::disk::{Disk, volume_of};
 use lunfs_client::failure::require;
 use lunfs_paths::series;
 use lunfs_vm::still::{Held, Hold};
-use lunfs_vm::{File, Vm, ensure_settled, manager_of};
+use lunfs_vm::{File, Vm, ensure_settled};
 
+use crate::managed::{Access, Managed};
 use crate::paths::volume_at;
 use crate::stored::{Definition, Stored};
 use crate::vm_files;
@@ -64,9 +65,13 @@ impl Source {
         Ok(source)
     }
 
-    /// A VM of this machine.
+    /// A VM of any machine.
     pub fn of_vm(name: &str) -> Result<Source> {
-        let vm = manager_of(name).describe(name)?;
+        Source::of(Managed::open(name, Access::Read)?.vm)
+    }
+
+    /// A VM that is open.
+    pub(crate) fn of(vm: Vm) -> Result<Source> {
         let (disks, names) = vm_files::disks(&vm)?.into_iter().unzip();
         Ok(Source { disks, names, vm: Some(vm) })
     }
@@ -86,26 +91,40 @@ impl Source {
 
     /// Snapshots some of its disks under one name.
     pub fn snapshot(&self, disks: &[&Disk], name: &str) -> Result<Instant> {
+        let Some(known) = &self.vm else {
+            disks.iter().try_for_each(|disk| ensure_settled(None, disk))?;
+            if !disks.is_empty() {
+                snapshot_together(disks, name)?;
+            }
+            return Ok(Instant::default());
+        };
+        let managed = Managed::open(&known.name, Access::Hold)?;
+        require!(
+            drives(&managed.vm) == drives(known) && managed.vm.uuid == known.uuid,
+            Busy,
+            "its drives have just changed; repeat the command"
+        );
+        managed.ensure_state_is_here()?;
+        Source::snapshot_held(&managed, disks, name)
+    }
+
+    /// The same for a caller that has opened its VM.
+    pub(crate) fn snapshot_held(
+        Managed { vm, lock, .. }: &Managed,
+        disks: &[&Disk],
+        name: &str,
+    ) -> Result<Instant> {
         let mut by_mount: BTreeMap<_, Vec<&Disk>> = BTreeMap::new();
         for disk in disks {
+            ensure_settled(Some(&vm.name), disk)?;
             by_mount.entry(disk.mount.device).or_default().push(disk);
         }
         let snapshot_all =
             || by_mount.values().try_for_each(|disks| snapshot_together(disks, name));
-        let Some(known) = &self.vm else {
-            disks.iter().try_for_each(|disk| ensure_settled(None, disk))?;
-            return snapshot_all().map(|()| Instant::default());
-        };
-        let hold = Hold::of(known)?;
-        require!(
-            drives(&hold.vm) == drives(known) && hold.vm.uuid == known.uuid,
-            Busy,
-            "its drives have just changed; repeat the command"
-        );
-        disks.iter().try_for_each(|disk| ensure_settled(Some(&known.name), disk))?;
-        let (definition, nvram) = vm_files::definition(&hold.vm)?;
+        let (definition, nvram) = vm_files::definition(vm)?;
         // Two volumes have no common instant, unless the guest stands still.
-        let Held { was_frozen, stuck } = hold.during(by_mount.len() > 1, snapshot_all)?;
+        let Held { was_frozen, stuck } =
+            Hold { vm, lock }.during(by_mount.len() > 1, snapshot_all)?;
         Ok(Instant { definition: Some(definition), nvram, is_frozen: was_frozen, stuck })
     }
 }

@@ -21,8 +21,9 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_vm::libvirt::{self, Libvirt};
 use lunfs_vm::proxmox::config::Config;
 use lunfs_vm::proxmox::{self, Proxmox};
-use lunfs_vm::{File, Hypervisor as _, Role, manager_of};
+use lunfs_vm::{File, Hypervisor as _, Role};
 
+use crate::managed::{Access, Gone, Managed};
 use crate::paths::volume_at;
 use crate::source::Source;
 use crate::vm_files::{belongs_on_volume, is_left_out};
@@ -63,7 +64,10 @@ pub fn owner_of(name: &str) -> Option<String> {
     if name.starts_with('/') {
         return series::owner(name).ok()?.or_else(|| volume_at(name).ok()?);
     }
-    manager_of(name).uuid_of(name).ok()?
+    match proxmox::vmid_in(name) {
+        Some(_) => Proxmox.uuid_of(name).ok()?,
+        None => Managed::open(name, Access::Read).ok()?.vm.uuid,
+    }
 }
 
 /// The name of this machine.
@@ -71,10 +75,21 @@ pub fn machine_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into()
 }
 
-/// The drives of a VM that may be disks of a volume. `None`: the VM is unfinished.
+/// The drives of a VM that may be disks of a volume. `None`: it is left out.
 fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
     let Some(vmid) = proxmox::vmid_in(name) else {
-        let mut files = Libvirt.describe(name)?.files;
+        let managed = match Managed::open(name, Access::Read) {
+            Err(why) if why.is::<Gone>() => {
+                errln!("{why}, so this definition is left out");
+                return Ok(None);
+            }
+            managed => managed?,
+        };
+        if let Some(machine) = managed.machine_with_state()? {
+            errln!("{name} is left out, since only {machine} has its UEFI variables or its TPM");
+            return Ok(None);
+        }
+        let mut files = managed.vm.files;
         files.retain(|file| file.role == Role::Disk && !is_left_out(file).unwrap_or(false));
         return Ok(Some(files));
     };

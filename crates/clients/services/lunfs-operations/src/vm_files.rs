@@ -8,6 +8,7 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::errln;
 use lunfs_disks::list::ANCHORED;
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
 use lunfs_vm::{Attachment, File, Role, Vm, manager_of};
@@ -33,6 +34,12 @@ pub fn belongs_on_volume(drive: &File) -> bool {
         }
         _ => true,
     }
+}
+
+/// Whether several VMs may write a file.
+pub fn is_shared(disk: &Disk) -> Result<bool> {
+    Ok(disk.find_history()?.is_some()
+        && (disk.xattr(SHARED_XATTR)?.is_some() || disk.is_anchored()?))
 }
 
 /// Whether the definition of its VM leaves a drive out of backups.

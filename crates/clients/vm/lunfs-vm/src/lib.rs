@@ -11,26 +11,33 @@
 //! | `manager`, [`setup`] | what each manager does; a step that prepares a machine |
 //! | [`libvirt`], [`proxmox`] | the two managers |
 //! | `managers` | which of them has a VM |
-//! | [`still`] | holds a guest still for a snapshot, under its manager's lock |
-//! | [`census`] | the VMs of this machine, and those that others have published |
-
+//! | [`summary`], `users` | what other machines need to know of a VM; the VM that uses a file |
+//! | [`records`] | the record and the lock of each VM, and libvirt's copies of it |
+//! | [`still`] | holds a guest still for a snapshot, under its lock |
+//! | `install`, [`survey`] | adds a VM or replaces its definition; the VMs of all machines |
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod attach;
 pub mod autostart;
-pub mod census;
 mod command;
+mod install;
 pub mod libvirt;
 mod manager;
 mod managers;
 pub mod proxmox;
 mod qemu_conf;
+pub mod records;
 pub mod setup;
 pub mod still;
+pub mod summary;
+pub mod survey;
 pub mod translate;
+mod users;
 mod vm;
 
-pub use self::manager::{Claim, Hypervisor, NewVm, Pause, Preferred};
+pub use self::install::{Identity, ensure_unknown, install, reserve};
+pub use self::manager::{Claim, Hypervisor, LOCK_TIMEOUT, NewVm, Pause, Preferred};
 pub use self::managers::{manager_of, setup_for};
+pub use self::users::Users;
 pub use self::vm::{Attachment, File, Role, Vm, ensure_settled, existing};

@@ -1,6 +1,5 @@
 //! What the manager of VMs on this machine does, be it libvirt or Proxmox VE.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -72,9 +71,6 @@ pub trait Hypervisor: Sync {
 
     /// The UUID of a VM of this machine, if it has one.
     fn uuid_of(&self, name: &str) -> Result<Option<String>>;
-
-    /// Keeps a VM on this machine until the result is closed, and keeps other holders out.
-    fn lock(&self, vm: &Vm) -> Result<fs::File>;
 
     /// Whether its guest runs, and is not paused.
     fn is_running(&self, name: &str) -> Result<bool>;

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Invariants:
-//! - No pause begins without the manager's lock, which lasts until the pause has ended.
+//! - No pause begins without the VM's lock, which lasts until the pause has ended.
 //! - A shell of its own begins and ends each pause, so the end never overtakes the beginning. It
 //!   shares the lock, and outlives this process and its cgroup.
 //! - A note names each guest that may be held. One whose shell is gone shows in `status`, and the
@@ -19,7 +19,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 use crate::command;
 use crate::manager::{Commands, Pause};
 use crate::managers::manager_of;
+use crate::records::Lock;
 use crate::vm::Vm;
 
 /// Not in `/run/lunfs`, which only root can read.
@@ -45,7 +46,7 @@ const NOTES: &str = "/run/lunfs-held";
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `$2` when it reads a line, and `$3` when its input ends. Then it removes the note `$1`.
-/// Its input is a socket, on which it also answers; its output is the lock.
+/// Its input is a socket, on which it also answers; its outputs are the locks.
 ///
 /// The first limit is longer than the hour that Proxmox VE waits for a freeze. A manager may refuse
 /// the end while it restarts. `qm` prints the error of a guest agent, and exits with 0.
@@ -86,10 +87,11 @@ struct Paused {
 }
 
 /// A VM whose lock has been asked for.
-pub struct Hold {
+pub struct Hold<'a> {
     /// The VM as it is under the lock.
-    pub vm: Vm,
-    lock: Result<fs::File>,
+    pub vm: &'a Vm,
+    /// The lock, or why it was not taken.
+    pub lock: &'a Result<Lock>,
 }
 
 /// How a guest was held.
@@ -183,17 +185,18 @@ fn move_to_root_cgroup(pid: u32) {
 
 impl Paused {
     /// Starts the shell, and has it run the first command. After an error it has run neither.
-    fn start(name: &str, pause: Pause, commands: &Commands, lock: &fs::File) -> Result<Paused> {
+    fn start(name: &str, pause: Pause, commands: &Commands, lock: &Lock) -> Result<Paused> {
         let mut note = Note { name: name.into(), pause, shell: 0 };
         let (mut socket, of_shell) = UnixStream::pair()?;
+        let [own, older] = lock.for_child()?;
         let shell = command::new("sh")
             .args(["-c", SCRIPT, "sh"])
             .arg(note.path())
             .args([line_of(&commands.begin), line_of(&commands.end)])
             .process_group(0)
             .stdin(OwnedFd::from(of_shell))
-            .stdout(lock.try_clone()?)
-            .stderr(Stdio::null())
+            .stdout(own)
+            .stderr(older)
             .spawn()?;
         note.shell = shell.id();
         move_to_root_cgroup(note.shell);
@@ -229,19 +232,13 @@ impl Paused {
     }
 }
 
-impl Hold {
-    /// Takes the lock of a VM if it can, and then reads the VM again.
-    pub fn of(known: &Vm) -> Result<Hold> {
-        let manager = manager_of(&known.name);
-        let lock = manager.lock(known);
-        Ok(Hold { vm: manager.describe(&known.name)?, lock })
-    }
-
+impl Hold<'_> {
     /// Does `work` while the guest is frozen, if it can be. With `suspends`, the guest also stands
     /// still, or the work is not done. A guest that another has paused or frozen stays so.
     pub fn during(self, suspends: bool, work: impl FnOnce() -> Result<()>) -> Result<Held> {
         let mut stuck = self.end_earlier_pauses().err();
-        let is_running = manager_of(&self.vm.name).is_running(&self.vm.name)?;
+        let name = &self.vm.name;
+        let is_running = !self.vm.is_absent && manager_of(name).is_running(name)?;
         let mut frozen = None;
         if is_running && self.vm.has_agent && stuck.is_none() {
             frozen = self.begin(Pause::Freeze).inspect_err(say_unfrozen).ok();
@@ -278,14 +275,14 @@ impl Hold {
         done
     }
 
-    fn lock(&self) -> Result<&fs::File> {
+    fn lock(&self) -> Result<&Lock> {
         self.lock.as_ref().map_err(|why| refusal!(Failed, "{why:#}"))
     }
 
     fn begin(&self, pause: Pause) -> Result<Paused> {
         let name = &self.vm.name;
         let lock = self.lock()?;
-        manager_of(name).ensure_undisturbed(&self.vm, pause)?;
+        manager_of(name).ensure_undisturbed(self.vm, pause)?;
         Paused::start(name, pause, &manager_of(name).commands(name, pause), lock)
     }
 

@@ -33,6 +33,8 @@ pub struct Vm {
     pub files: Vec<File>,
     /// The further disks that it gets at its next start.
     pub pending: Vec<File>,
+    /// It is described by its record, and does not run on this machine.
+    pub is_absent: bool,
 }
 
 /// Anything that a VM reads or writes on storage.

@@ -2,8 +2,8 @@
 //! (docs/reference/format.md). No other file interprets them to refuse an operation.
 
 use lunfs_format::xattr::{
-    ANCHOR_XATTR, NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLE_XATTR, SHARED_XATTR, SOURCE_XATTR,
-    THICK_XATTR,
+    ANCHOR_XATTR, NEEDED_BY_XATTR, OFFLOAD_XATTR, ROLE_XATTR, ROLLBACK_XATTR, SHARED_XATTR,
+    SOURCE_XATTR, THICK_XATTR,
 };
 use lunfs_format::{Access, Holder, Inode, RangeLock, RangeMode};
 use lunfs_rules::disk_state::{Condition, DiskState, Fact, Operation, User};
@@ -180,6 +180,7 @@ impl<S: NodeStore> Reading<'_, S> {
             (OFFLOAD_XATTR, Condition::ArrayCopy),
             (NEEDED_BY_XATTR, Condition::Source),
             (THICK_XATTR, Condition::Thick),
+            (ROLLBACK_XATTR, Condition::RollingBack),
         ] {
             let is_set = self.attribute(name).await?.is_some();
             self.add_if(is_set, condition);

@@ -9,6 +9,7 @@ use lunfs_core::{
     Attr, DirEntry, DiskStatus, Error, Figures, FileId, FileKind, Kind, Result, SnapshotSpace,
     SnapshotStatus, SourceMode, SourceRecord,
 };
+use lunfs_format::xattr::VM_XATTR;
 use lunfs_format::xattr::{ANCHOR_XATTR, NEEDED_BY_XATTR, ROLE_XATTR, SHARED_XATTR, SOURCE_XATTR};
 use lunfs_rules::disk_state::{Condition, DiskState, Fact};
 use lunfs_sys::process::process_name;
@@ -165,7 +166,8 @@ impl Server {
             Detail::Root(figures) => (figures, true),
             Detail::Group => (Figures::OfLayers, false),
         };
-        let names = [SHARED_XATTR, ROLE_XATTR, SOURCE_XATTR, NEEDED_BY_XATTR, ANCHOR_XATTR];
+        let names =
+            [SHARED_XATTR, ROLE_XATTR, SOURCE_XATTR, NEEDED_BY_XATTR, ANCHOR_XATTR, VM_XATTR];
         let status = self.volume.disks.disk_status(file, figures, &names).await?;
         let Some(DiskStatus {
             size,
@@ -187,7 +189,7 @@ impl Server {
             None => None,
         };
         let is_scanned = figures == Figures::All;
-        let [shared, role, source, needed_by, anchor] = &attributes[..] else {
+        let [shared, role, source, needed_by, anchor, vm] = &attributes[..] else {
             unreachable!("one value for each name")
         };
         let record = source.as_deref().and_then(|it| SourceRecord::decode(file, it).ok());
@@ -205,6 +207,7 @@ impl Server {
             referenced: space.referenced.filter(|_| is_scanned).map(bytes),
             freeing: space.freeing.filter(|_| is_scanned).map(bytes),
             flush_log: bytes(flush_log),
+            vm_uuid: vm.as_deref().map(|uuid| String::from_utf8_lossy(uuid).into()),
             thick: is_thick,
             role: role.as_deref().map(|value| Role::decode(value).kind),
             source_state: is_incomplete.then(|| state_of(mode)),

@@ -8,6 +8,7 @@ use clap::Args;
 use lunfs_client::location::{self, shown};
 use lunfs_client::terminal::out::{self, outln};
 use lunfs_disks::delete::{self, Deletion};
+use lunfs_operations::upkeep::ensure_unused;
 
 /// Arguments of `disk delete`.
 #[derive(Args)]
@@ -17,17 +18,24 @@ pub struct Delete {
     /// Refuse to delete a disk that has snapshots
     #[arg(long)]
     if_no_snapshots: bool,
-    /// Even if an instant copy or a qcow2 image still needs it, which loses its data then. Also if
-    /// it is so damaged that a VM on another host could be using it unnoticed
+    /// Even if a stopped VM, an instant copy or a qcow2 image still needs it, which loses its data
+    /// then. Also if it is so damaged that a VM on another host could be using it unnoticed
     #[arg(long)]
     force: bool,
+    /// Even if a stopped VM uses the disk
+    #[arg(long)]
+    ignore_vm: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Deletes a disk with its snapshots.
-pub fn delete(Delete { disk, if_no_snapshots, force, json }: &Delete) -> Result<ExitCode> {
+pub fn delete(options: &Delete) -> Result<ExitCode> {
+    let Delete { disk, if_no_snapshots, force, ignore_vm, json } = options;
+    if !force && !ignore_vm {
+        ensure_unused(disk)?;
+    }
     let deletion = Deletion { if_no_snapshots: *if_no_snapshots, is_forced: *force };
     let mut reply = delete::disk(disk, deletion)?;
     let shown = shown(disk);

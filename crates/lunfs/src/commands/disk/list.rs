@@ -14,6 +14,7 @@ use lunfs_client::terminal::size::Size;
 use lunfs_client::terminal::table::Table;
 use lunfs_disks::list::{self, Listing};
 use lunfs_sys::text::encode;
+use lunfs_vm::survey;
 
 use super::Disks;
 use crate::commands::snapshot;
@@ -125,15 +126,30 @@ fn used(allocated: u64, kept: Option<u64>) -> Option<u64> {
 
 /// Lists the disks below a directory, or of all mounts.
 pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
-    let Listing { disks, mut is_complete } = list::find_all(dir.as_deref(), *space)?;
+    let Listing { mut disks, mut is_complete } = list::find_all(dir.as_deref(), *space)?;
+    let survey = survey::known();
+    if survey.failures.is_empty() || survey.read_ms > 0 {
+        for disk in &mut disks {
+            let owner = disk.usage.as_ref().and_then(|usage| usage.vm_uuid.as_deref());
+            disk.vms = Some(survey.users_of(&disk.path, owner));
+        }
+    }
     is_complete &= disks.iter().all(|disk| disk.error.is_none());
     if *json {
         out::json(Disks { disks });
     } else if *space {
         print_space(&disks);
     } else {
-        let titles =
-            [">size", ">allocated", ">for snapshots", ">shared", ">snapshots", "writer", "disk"];
+        let titles = [
+            ">size",
+            ">allocated",
+            ">for snapshots",
+            ">shared",
+            ">snapshots",
+            "writer",
+            "VM",
+            "disk",
+        ];
         let mut table = Table::new(&titles);
         disks.iter().for_each(|disk| add_row(&mut table, disk));
         table.print();
@@ -141,7 +157,7 @@ pub fn list(List { dir, space, json }: &List) -> Result<ExitCode> {
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn add_row(table: &mut Table, ListedDisk { path, error, usage, .. }: &ListedDisk) {
+fn add_row(table: &mut Table, ListedDisk { path, error, usage, vms, .. }: &ListedDisk) {
     let Some(usage) = usage else {
         errln!("{path}: {}", or_dash(error.as_ref()));
         return;
@@ -158,7 +174,12 @@ fn add_row(table: &mut Table, ListedDisk { path, error, usage, .. }: &ListedDisk
         _ if usage.needed_by.is_some() => "(source)".into(),
         _ => by,
     };
-    table.add(&[&size, &allocated, &kept, &shared, &snapshots, &by, path]);
+    let vms = match vms {
+        None => "?".into(),
+        Some(vms) if vms.is_empty() => "-".into(),
+        Some(vms) => vms.join(","),
+    };
+    table.add(&[&size, &allocated, &kept, &shared, &snapshots, &by, &vms, path]);
 }
 
 fn writer(writer: Option<&String>, is_shared: bool) -> String {

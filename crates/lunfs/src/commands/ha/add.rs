@@ -13,7 +13,9 @@ use lunfs_ha::admin::add::{AddRequest, add, volume_of_domain};
 use lunfs_ha::admin::{scope, workloads};
 use lunfs_ha::site::Site;
 use lunfs_ha::view;
+use lunfs_ha::vm_records;
 use lunfs_rules::ha::view::Availability;
+use lunfs_vm::records::Registry;
 
 use super::Named;
 
@@ -85,6 +87,9 @@ fn site_for<'s>(sites: &'s [Site], options: &Options) -> Result<&'s Site> {
 /// Adds a workload, or changes it.
 pub fn run(sites: &[Site], options: &Options) -> Result<()> {
     let Named { name, json } = &options.named;
+    if options.command.is_empty() && !options.redefine && scope::is_new(sites, name)? {
+        vm_records::fetch(&Registry::open()?, name)?;
+    }
     let site = site_for(sites, options)?;
     let request = AddRequest {
         name,

@@ -21,7 +21,7 @@ use lunfs_sys::run::rejoin::Rejoin;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, file_exports, now_ms};
 use lunfs_vm::libvirt::exports::all_unserved;
-use lunfs_vm::{census, still};
+use lunfs_vm::{still, survey};
 
 use crate::commands::daemon;
 use crate::commands::export::configured;
@@ -99,7 +99,7 @@ fn local(mounts: &[Mount]) -> Local {
     let unserved = checked(&mut unreadable, "the domains", unserved_sockets());
     Local {
         unserved,
-        vms: census::known(),
+        vms: survey::known(),
         expected,
         findings,
         mounted: mounts.iter().map(|mount| encode(&mount.point)).collect(),

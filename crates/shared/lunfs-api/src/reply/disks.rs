@@ -161,6 +161,11 @@ record! {
         /// Absent after an error.
         #[key(flatten)]
         pub usage: Option<DiskUsage>,
+        /// The names of the VMs that use it, as of the last minute; absent for a user who may not
+        /// know. A VM whose record was not found has its UUID.
+        #[key(optional)]
+        #[each("the name of a VM")]
+        pub vms: Option<Vec<String>>,
         /// Its snapshots, by name; only with `--space`.
         #[key(optional)]
         pub snapshot_list: Option<Vec<ListedSnapshot>>,
@@ -204,6 +209,9 @@ record! {
         /// The space of its flush log, which no other figure counts.
         #[unit(bytes)]
         pub flush_log: u64,
+        /// The UUID of the VM that it belongs to, or has belonged to; absent if it names none.
+        #[key(optional)]
+        pub vm_uuid: Option<String>,
         /// Its space stays allocated (`disk provision`).
         pub thick: bool,
         /// Why it admits no users: `replica`, `copying`, `incoming` or `moved`; otherwise absent.

@@ -51,7 +51,7 @@ operations! {
     Join = "join": [&[VmOpen]];
     /// Announce a VM that is no migration.
     Start = "start": [
-        &[GuestWaits, VmWrites, VmOpen, WrittenHere, WrittenElsewhere, OpenElsewhere]
+        &[RollingBack, GuestWaits, VmWrites, VmOpen, WrittenHere, WrittenElsewhere, OpenElsewhere]
     ];
     /// Change its size by a system call.
     Truncate = "truncate": [ROLES, FIXED, &[Creating, Anchored]];
@@ -82,7 +82,7 @@ operations! {
         UNMADE, ROLES, FIXED, EXPORTS, VMS, ELSEWHERE, &[Anchored, Locked, OpenHere]
     ];
     /// Clone its current state.
-    Clone = "clone": [UNMADE, ROLES, DAMAGE, &[Anchored, Incomplete]];
+    Clone = "clone": [UNMADE, ROLES, DAMAGE, &[RollingBack, Anchored, Incomplete]];
     /// Clone a snapshot.
     CloneSnapshot = "clone_snapshot": [DAMAGE, &[Incomplete]];
     /// Grow it by a command.
@@ -101,7 +101,7 @@ operations! {
     /// Write, merge or fill it, or list its current ranges.
     Use = "use": [&[WrittenElsewhere]];
     /// Back it up.
-    BackUp = "back_up": [UNMADE, DAMAGE, &[Unfinished, Moved, Anchored]];
+    BackUp = "back_up": [UNMADE, DAMAGE, &[Unfinished, Moved, RollingBack, Anchored]];
     /// Replace its data by a backup.
     Archive = "archive": [
         UNMADE, ROLES, VMS, ELSEWHERE, NEEDED, DAMAGE,

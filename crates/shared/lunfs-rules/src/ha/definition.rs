@@ -164,7 +164,10 @@ impl Sources<'_> {
         for target in BTreeSet::from_iter(targets) {
             let [config, live] = [Side::Config, Side::Live].map(|side| self.disk(side, target));
             let is_changed = self.config.is_some() && config != old.disks.get(target);
-            let must_wait = self.is_running && live.is_some() && !agree(config, live);
+            // An image that moves to another target must not be attached twice meanwhile.
+            let mut in_use = self.live.into_iter().flat_map(Disks::values);
+            let is_taken = live.is_some() || in_use.any(|chain| agree(config, Some(chain)));
+            let must_wait = self.is_running && is_taken && !agree(config, live);
             let in_use = self.in_use(&old, target);
             let is_in_step = agree(config, self.disk(in_use, target));
             let side = match is_changed && !must_wait || is_edited && is_in_step {

@@ -33,13 +33,14 @@ const PACKAGES: &[&str] = &[
     "qemu-system-x86",
 ];
 
-/// Installs the packages in `$tree` and the hook in `$source`, and starts libvirtd.
+/// Installs the packages in `$tree` and the hook in `$source`, calls `more`, and starts libvirtd.
 const SETUP: &str = r#"
 mkdir -p /run/etc /run/work /run/usr/lib
 [ ! -d $tree/lib ] || cp -a $tree/lib/. /run/usr/lib
 mount -t overlay overlay -o lowerdir=/run/usr:$tree/usr:/usr /usr
 mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
 for dir in /var/lib /var/log /var/cache; do mount -t tmpfs -o mode=755 tmpfs $dir; done
+more
 cp -a $source/packaging/etc/libvirt /etc
 mkdir -p /run/lunfs-disks /var/lib/swtpm-localca
 ldconfig
@@ -174,13 +175,27 @@ pub fn boot_with_tpm_user(
     tree: &Path,
     user: &str,
 ) -> Result<Machine> {
-    let source = root();
-    let setup =
-        format!("tree={} source={} tpm_user={user}\n{SETUP}", tree.display(), source.display());
+    let machine = boot_without_agent(world, name, tree, user, ":")?;
+    machine.start_agent().map(|()| machine)
+}
+
+/// The same without an agent, and with a script that runs before libvirt is configured.
+pub fn boot_without_agent(
+    world: &World,
+    name: &'static str,
+    tree: &Path,
+    user: &str,
+    more: &str,
+) -> Result<Machine> {
+    let setup = format!(
+        "tree={} source={} tpm_user={user}\nmore() {{\n{more}\n}}\n{SETUP}",
+        tree.display(),
+        root().display()
+    );
     let machine = Machine::boot(world, name, &setup)?;
     // The first query makes libvirt probe QEMU, as its start on a real machine would.
     wait_until("libvirtd", || Ok(machine.run("sleep 0.2; virsh capabilities").is_ok()))?;
-    machine.start_agent().map(|()| machine)
+    Ok(machine)
 }
 
 /// A guest that writes records. The length of its name makes its UUID.

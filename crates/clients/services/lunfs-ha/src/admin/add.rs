@@ -13,10 +13,12 @@ use lunfs_rules::ha::records::{Needs, Wanted, Workload};
 use lunfs_sys::text::{decode, encode};
 use lunfs_vm::Role;
 use lunfs_vm::libvirt::{Domain, Xml};
+use lunfs_vm::records::Registry;
 
 use crate::site::Site;
 use crate::storage::{Storage, Volumes};
 use crate::table::{self, Definition};
+use crate::vm_records;
 use crate::{domains, locks, markers, merge, mount_points, view};
 
 const ATTEMPTS: u32 = 3;
@@ -103,7 +105,12 @@ pub fn add(site: &Site, request: &AddRequest<'_>) -> Result<()> {
         request.configure(table.workloads.entry(name.into()).or_insert(new));
         Ok(())
     })?;
-    domain.map_or(Ok(()), |domain| markers::mark(site, &domain))
+    let Some(domain) = domain else { return Ok(()) };
+    markers::mark(site, &domain)?;
+    if let Err(why) = Registry::open().and_then(|all| vm_records::follow(&all, site, name)) {
+        errln!("the record of {name} follows within a minute: {why:#}");
+    }
+    Ok(())
 }
 
 /// The mount point of the first disk of this machine's domain that is on a volume.
@@ -117,7 +124,7 @@ pub fn volume_of_domain(name: &str) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
+pub(super) fn ensure_not_moving(site: &Site, name: &str) -> Result<()> {
     let home = site.catalog()?.new_home.unwrap_or_default();
     require!(
         !home.leaving.contains_key(name),

@@ -60,6 +60,12 @@ pub fn with_workload<'s>(sites: &'s [Site], name: &str) -> Result<Option<&'s Sit
     })
 }
 
+/// Whether no volume has a workload of this name.
+pub fn is_new(sites: &[Site], name: &str) -> Result<bool> {
+    let Some(site) = with_workload(sites, name)? else { return Ok(true) };
+    Ok(!site.table()?.workloads.contains_key(name))
+}
+
 /// The volume of a workload that must exist.
 pub fn of_workload<'s>(sites: &'s [Site], name: &str) -> Result<&'s Site> {
     let unknown = || format!("there is no workload {name}; `lunfs ha status` lists them");

@@ -8,15 +8,16 @@ use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::errln;
 use lunfs_client::wait::poll;
 use lunfs_rules::advice;
-use lunfs_rules::ha::records::{Catalog, Wanted};
-use lunfs_vm::libvirt::Domain;
+use lunfs_rules::ha::records::{Catalog, Table, Wanted};
+use lunfs_vm::libvirt::{Domain, Xml};
+use lunfs_vm::records::Registry;
 
-use super::add::ensure_unique;
+use super::add::{ensure_not_moving, ensure_unique};
 use super::scope::points_of;
 use crate::site::Site;
 use crate::snapshots::{self, Snapshots};
 use crate::table::{self, Definition};
-use crate::{locks, markers, merge, mount_points, rehoming, view};
+use crate::{locks, markers, merge, mount_points, rehoming, view, vm_records};
 
 /// How long a command waits for an agent, beyond the time for a shutdown.
 const WAIT: Duration = Duration::from_secs(300);
@@ -72,15 +73,56 @@ pub fn remove(site: &Site, name: &str) -> Result<ha::Workload> {
         table.workloads.remove(name);
         Ok(table.clone())
     })?;
-    // The table comes first: after a crash in between, these are records that nothing reads.
+    // Before its definition goes: after a crash in between, the record may be a minute behind.
+    let leave = |stored: Definition| {
+        vm_records::leave(&Registry::open()?, &stored.uuid(), Some(&stored.xml))
+    };
+    if let Err(why) = site.read_or_default(name).and_then(leave) {
+        errln!("the record of {name} follows within a minute: {why:#}");
+    }
+    remove_records(site, name, &table).map(|()| last)
+}
+
+/// Gives a stopped domain another name, with its settings and its rules.
+pub fn rename(site: &Site, old: &str, new: &str) -> Result<()> {
+    ensure_not_moving(site, old)?;
+    ensure_unique(site, new, None)?;
+    let table = site.change_table(|table| {
+        require!(!table.workloads.contains_key(new), Exists, "HA has a workload {new} already");
+        let is_stopped = !table::get(table, old)?.is_due() && is_lock_free(site, old)?;
+        require!(is_stopped, Busy, "HA has just started {old}");
+        // The table comes last: after a crash before it, these are records that nothing reads.
+        let stored: Definition = site.read(old)?;
+        site.replace(new, Definition { xml: Xml::parse(&stored.xml)?.with_name(new), ..stored })?;
+        site.replace(new, site.read::<Snapshots>(old)?)?;
+        locks::reserve(site, &table::lock_of(new))?;
+        site.change_catalog(|catalog| {
+            let needs = catalog.needs.get(old).cloned().unwrap_or_default();
+            catalog.needs.insert(new.into(), needs);
+            for rule in catalog.rules.values_mut().filter(|rule| rule.workloads.contains(old)) {
+                rule.workloads.insert(new.into());
+            }
+            Ok(())
+        })?;
+        let workload = table.workloads.remove(old);
+        table.workloads.extend(workload.map(|workload| (new.into(), workload)));
+        Ok(table.clone())
+    })?;
+    remove_records(site, old, &table)?;
+    markers::mark(site, &site.stored_domain(new)?)
+}
+
+/// Removes what a workload has beside its entry in this table, which has lost that first: after a
+/// crash in between, these are records that nothing reads.
+fn remove_records(site: &Site, name: &str, table: &Table) -> Result<()> {
     site.change_catalog(|catalog| {
         remove_from_catalog(catalog, name);
         Ok(())
     })?;
-    markers::unmark_others(site, &table)?;
+    markers::unmark_others(site, table)?;
     site.records::<Definition>()?.remove(name)?;
     site.find::<Snapshots>()?.map(|records| records.remove(name)).transpose()?;
-    Ok(last)
+    Ok(())
 }
 
 fn remove_from_catalog(catalog: &mut Catalog, name: &str) {
@@ -123,18 +165,6 @@ fn domains_by_volume() -> Result<Vec<(Site, Vec<String>)>> {
     Ok(all)
 }
 
-/// The stored XML of each domain under HA.
-pub fn stored_domains() -> Result<Vec<String>> {
-    let mut all = Vec::new();
-    for (site, names) in domains_by_volume()? {
-        for name in names {
-            all.push(site.read::<Definition>(&name)?.xml);
-        }
-    }
-    all.retain(|xml| !xml.is_empty());
-    Ok(all)
-}
-
 /// The only volume that has a domain as a workload. It may be mounted several times.
 fn site_of_domain(name: &str) -> Result<Option<Site>> {
     let all = domains_by_volume()?.into_iter();
@@ -150,6 +180,16 @@ fn site_of_domain(name: &str) -> Result<Option<Site>> {
         );
     }
     Ok(Some(first))
+}
+
+/// Brings the record of a domain up to date if that is under HA, with the edits of this machine.
+pub fn update_record(registry: &Registry, name: &str) -> Result<()> {
+    let Some(site) = vm_records::site_with(registry, name)? else { return Ok(()) };
+    let domain = site.stored_domain(name)?;
+    if domain.config()?.is_some() && is_lock_free(&site, name)? {
+        merge::update_idle(&site, &domain)?;
+    }
+    vm_records::follow(registry, &site, name)
 }
 
 /// If a domain is under HA, gives this machine's libvirt its current definition, and returns its

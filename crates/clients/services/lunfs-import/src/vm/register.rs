@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use lunfs_client::failure::{ErrorKind, failure_of, refusal, refuse, require};
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::encode;
+use lunfs_vm::Identity;
 use lunfs_vm::libvirt::{Domain, Xml};
 use lunfs_vm::{Claim, NewVm, manager_of, proxmox};
 
@@ -79,14 +80,15 @@ impl Layout {
 
     /// Keeps its ID from other guests. For libvirt, this only checks its name.
     pub(super) fn reserve(&self) -> Result<()> {
-        manager_of(&self.new.name).reserve(&self.new)
+        lunfs_vm::reserve(&self.new)
     }
 
     /// Adds the VM with the configuration that is on the volume. Returns where that is now, unless
     /// it stays there.
     pub(super) fn register(&self) -> Result<Option<String>> {
         let definition = self.stored_config()?.context("its configuration was removed")?;
-        let defined = manager_of(&self.new.name).define(&NewVm { definition, ..self.new.clone() });
+        let defined =
+            lunfs_vm::install(&NewVm { definition, ..self.new.clone() }, Identity::New, None);
         defined.with_context(|| {
             let config = encode(&self.config);
             format!("its disks are complete; remove the cause or edit {config}, and repeat this")

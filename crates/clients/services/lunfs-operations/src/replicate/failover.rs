@@ -23,6 +23,7 @@ use lunfs_mover::points::{self, Point, VmName};
 use lunfs_mover::{promotion, traits};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::now_ms;
+use lunfs_vm::{Identity, NewVm};
 use lunfs_vm::{manager_of, proxmox};
 
 use super::inventory::{self, Inventory, Standby};
@@ -57,7 +58,8 @@ pub fn install(name: &VmName, text: &str, definition: &Definition) -> Result<()>
             placement::replace(&path, rules.map_or(&[], |rules| rules))?;
         }
     }
-    manager.install(&name.name, text)?;
+    let new = NewVm { name: name.name.clone(), definition: text.into(), ..NewVm::default() };
+    lunfs_vm::install(&new, Identity::Same, None)?;
     power::redefine(&name.name)
 }
 

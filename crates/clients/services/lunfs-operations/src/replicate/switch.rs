@@ -32,6 +32,7 @@ use lunfs_vm::{Role, manager_of, proxmox};
 use super::schedule;
 use super::sender::{Policy, Sender, Sent};
 use super::site::Action;
+use crate::managed::{Access, Managed};
 use crate::power;
 use crate::source::Source;
 use crate::subjects::{Subject, Subjects};
@@ -86,6 +87,17 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
     Ok(())
 }
 
+/// Gives this machine the current definition of a VM. Returns the volume of its workload, if it is
+/// under HA.
+fn fetch(name: &str) -> Result<Option<Site>> {
+    if proxmox::vmid_in(name).is_some() {
+        return Ok(None);
+    }
+    let mut managed = Managed::open(name, Access::Change)?;
+    managed.fetch()?;
+    Ok(managed.ha)
+}
+
 /// A failure before the demotion.
 fn staying(why: anyhow::Error) -> anyhow::Error {
     with_advice(&why, "The VM stays at this site")
@@ -123,7 +135,7 @@ impl Run<'_> {
         row: &mut ReplicatedSubject,
     ) -> Result<bool> {
         let name = &subject.name;
-        let ha = power::site_of_ha(name)?;
+        let ha = fetch(name)?;
         self.ensure_movable(&subject.source()?)?;
         let was_running = !manager_of(name).is_off(name)?;
         let mut lists = Expectations::read();

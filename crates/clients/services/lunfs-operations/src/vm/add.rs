@@ -1,4 +1,4 @@
-//! `lunfs vm add`: gives a domain exports, puts its state on a volume, and on request under HA.
+//! `lunfs vm add`: gives a VM to this machine, with exports and with its state on a volume.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -8,15 +8,18 @@ use lunfs_api::request;
 use lunfs_cli::vm::Add;
 use lunfs_cli::vm_output::AddedVm;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{refuse, require};
+use lunfs_client::failure::require;
 use lunfs_client::terminal::out::errln;
 use lunfs_format::xattr::RAW_XATTR;
 use lunfs_rules::advice;
+use lunfs_rules::disk_state::Operation;
 use lunfs_vm::libvirt::{self, Domain, Xml};
 use lunfs_vm::proxmox::Task;
-use lunfs_vm::{File, census};
+use lunfs_vm::records::census::Everyone;
+use lunfs_vm::records::{Entry, copies, owners, upkeep};
+use lunfs_vm::{File, summary};
 
-use super::managed::{Managed, has_local_state};
+use crate::managed::{Access, Managed, has_local_state};
 use crate::power;
 
 /// Turns the raw images that a stopped domain writes into disks. A plain file has no snapshots and
@@ -58,26 +61,50 @@ fn close_files(managed: &Managed) -> Result<()> {
 
 /// Fails if another VM writes one of its disks or its state, as the original of a copy does that
 /// virt-clone has made of a domain with exports.
-fn ensure_sole_writer(managed: &Managed) -> Result<()> {
-    let own = census::of_xml(&managed.vm.definition)?;
-    let (survey, _unpublished) = census::refresh()?;
-    let elsewhere = survey.others.iter().flat_map(|(_, other)| &other.vms);
-    for other in survey.own.iter().chain(elsewhere).filter(|other| other.uuid != own.uuid) {
-        if let Some(path) = own.exclusive.intersection(&other.exclusive).next() {
-            refuse!(
-                Invalid,
-                "{} writes {path} too; nothing was done. If one of the two is meant as a copy, \
-                 undefine it without its storage, and use `lunfs vm clone`",
-                other.name
-            );
-        }
+fn ensure_sole_writer(Managed { registry, vm, .. }: &Managed) -> Result<()> {
+    let own = summary::of_xml(&vm.definition)?;
+    let files = owners::unclaimed(&own)?;
+    if files.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    // What this fails to store is still in libvirt's files.
+    drop(upkeep::publish(registry));
+    owners::ensure_free(&Everyone::read(registry)?, &own, &files)
+}
+
+/// Makes this machine that of the VM, and its definition the stored one.
+fn store(managed: &Managed, last_ran_here: bool) -> Result<()> {
+    let domain = Domain::named(&managed.vm.name);
+    owners::take(&summary::of_xml(&domain.config()?.context("it was just undefined")?)?)?;
+    copies::take(&managed.registry, &domain)?;
+    let note = |Entry { volume, record }: &mut Entry| {
+        record.move_to(&volume.host);
+        if last_ran_here {
+            record.has_run = true;
+            record.saved.clear();
+            if managed.ha.is_none() {
+                record.ha_volume = None;
+            }
+        }
+        Ok(())
+    };
+    managed.registry.update(&domain.uuid, note).map(drop)
 }
 
 /// Runs the command.
-pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) -> Result<()> {
-    let managed = Managed::open(name, Task::Add)?;
+pub fn run(options: &Add, json: bool) -> Result<()> {
+    let Add { vm, attachment, ha, last_ran_here, take_disks } = options;
+    let access = if *last_ran_here { Access::Override } else { Access::Change };
+    let mut managed = Managed::for_task(vm, Task::Add, access)?;
+    managed.ensure_not_elsewhere()?;
+    if !take_disks {
+        ensure_sole_writer(&managed).context("nothing was done")?;
+    }
+    if !last_ran_here {
+        managed.ensure_current_state().context("nothing was done")?;
+    }
+    managed.fetch()?;
+    let name = &managed.vm.name;
     let drives = managed.drives()?;
     require!(
         !drives.is_empty(),
@@ -90,19 +117,20 @@ pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) ->
         Invalid,
         "{name} is transient; nothing was done. Define it first"
     );
-    let mut own = Vec::new();
-    for (_, disk) in drives.iter().filter(|(file, _)| file.is_written) {
-        own.extend((!super::snapshots::is_shared(disk)?).then_some(disk));
-    }
-    managed.ensure_not_elsewhere(&own)?;
-    ensure_sole_writer(&managed)?;
-    if !last_ran_here {
-        managed.ensure_current_state().context("nothing was done")?;
+    if *take_disks && !managed.is_running() {
+        let own = summary::of_xml(&managed.vm.definition)?;
+        for path in owners::unclaimed(&own)? {
+            Disk::find(&path)?.check(Operation::Start).context("nothing was done")?;
+        }
     }
     convert_images(&managed, &drives)?;
     close_files(&managed)?;
     libvirt::adopt(name, &Domain::named(name).definition()?, attachment.map(Into::into))?;
-    power::redefine(name)?;
+    store(&managed, *last_ran_here)?;
+    // The guard stores the edit of a running workload, and lets that of its disks wait.
+    if managed.ha.is_some() && !managed.is_running() {
+        power::redefine(name)?;
+    }
     let definition = Domain::named(name).definition()?;
     require!(
         !has_local_state(&Xml::parse(&definition)?.files())?,
@@ -114,7 +142,7 @@ pub fn run(Add { vm: name, attachment, ha, last_ran_here }: &Add, json: bool) ->
             format!("{name} is switched; repeat {add}", add = advice!("lunfs ha add {}", name))
         })?;
     }
-    let next = census::of_xml(&definition)?;
+    let next = summary::of_xml(&definition)?;
     let added = AddedVm {
         name: name.clone(),
         attachments: next.attachments.into_iter().collect(),

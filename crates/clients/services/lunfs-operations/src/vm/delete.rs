@@ -1,12 +1,12 @@
 //! `lunfs vm delete`: removes a stopped domain with what only it uses.
 //!
 //! ```text
-//! plan -> confirm -> plan again -> leave HA -> delete the files -> expectations -> undefine
+//! plan -> confirm -> plan again -> leave HA -> files -> expectations -> undefine -> record
 //! ```
 //!
 //! Invariants:
 //! - It deletes no file that its plan has not listed, and none that another VM is known to use.
-//! - The definition goes last, so a command that was interrupted can be repeated.
+//! - The record goes last, so a command that was interrupted can be repeated.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,25 +20,25 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{failure_of, require};
 use lunfs_client::terminal::out::{self, outln};
 use lunfs_disks::backing::{self, Change};
-use lunfs_disks::delete::{self, Deletion};
 use lunfs_disks::expected::Expectations;
 use lunfs_ha::admin::workloads;
 use lunfs_paths::resolve;
 use lunfs_rules::disk_state::Operation;
+use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
-use lunfs_vm::census::Users;
-use lunfs_vm::libvirt::{Domain, TpmState, Xml};
+use lunfs_vm::libvirt::{TpmState, Xml};
 use lunfs_vm::proxmox::Task;
+use lunfs_vm::records::{Entry, Lock, owners, upkeep};
 use lunfs_vm::{Attachment, File, Role, existing};
 
-use super::managed::Managed;
-use super::snapshots::is_shared;
+use crate::managed::{Access, Managed, Others};
+use crate::vm_files::is_shared;
 
 /// A larger file is no definition.
 const DEFINITION_MAX: u64 = 1 << 20;
 
 /// Why a file stays. `None`: it is deleted. Fails if it should be, and cannot be now.
-fn why_kept(file: &File, path: &Path, users: &Users) -> Result<Option<String>> {
+fn why_kept(file: &File, path: &Path, users: &Others) -> Result<Option<String>> {
     if let Some(user) = users.user_of(path)? {
         return Ok(Some(format!("{user} uses it")));
     }
@@ -91,29 +91,28 @@ fn stored_definitions(managed: &Managed) -> Result<Vec<String>> {
     Ok(all)
 }
 
-/// The routines that are expected of a VM.
+/// The routines that are expected of a VM, also under a former name.
 fn expected(managed: &Managed, lists: &Expectations) -> Vec<Subject> {
-    let of_kind = |kind| {
-        let uuid = managed.vm.uuid.clone().unwrap_or_default();
-        lists.of_subject(&Subject {
-            kind,
-            name: managed.vm.name.clone(),
-            uuid,
-            target: String::new(),
-        })
+    let all = lists.lists().iter().flat_map(|(_, list)| &list.expected).map(|found| &found.subject);
+    let is_own = |subject: &&Subject| match subject.uuid.is_empty() {
+        true => subject.name == managed.vm.name,
+        false => subject.uuid == managed.uuid(),
     };
-    let all = [Routine::Backup, Routine::Replication].into_iter().flat_map(of_kind);
-    all.map(|found| found.subject).collect()
+    let routines = all.filter(|it| matches!(it.kind, Routine::Backup | Routine::Replication));
+    routines.filter(is_own).cloned().collect()
 }
 
 fn plan(managed: &Managed) -> Result<DeletedVm> {
     managed.ensure_stopped()?;
+    managed.ensure_not_elsewhere()?;
     let others = managed.others()?;
+    let mut machines = others.copies();
+    machines.retain(|host| managed.entry.iter().all(|entry| entry.volume.host != *host));
     let mut plan = DeletedVm {
         name: managed.vm.name.clone(),
         ha: managed.ha.is_some(),
         expected: expected(managed, &Expectations::read()),
-        machines: others.machines.into_iter().collect(),
+        machines: machines.into_iter().collect(),
         ..DeletedVm::default()
     };
     let mut files = Vec::from_iter(managed.files().filter(|file| file.role != Role::Other));
@@ -123,7 +122,7 @@ fn plan(managed: &Managed) -> Result<DeletedVm> {
     for file in files {
         let (path, why) = match (file.existing()?, &file.attachment) {
             (Some(path), _) => {
-                let why = why_kept(file, &path, &others.users).with_context(|| encode(&path))?;
+                let why = why_kept(file, &path, &others).with_context(|| encode(&path))?;
                 (encode(path), why)
             }
             (None, Attachment::Device(name)) => (name.clone(), Some("it is no file".into())),
@@ -159,20 +158,10 @@ fn describe(plan: &DeletedVm) -> Vec<String> {
             .map(|subject| format!("delete  the expectation of its {}", subject.kind)),
     );
     lines.extend(plan.kept.iter().map(|KeptFile { path, why }| format!("keep    {path}: {why}")));
-    // Not this command again: by then, the paths of the VM may belong to new files.
-    let undefine = Domain::undefine_command(&plan.name);
-    for machine in &plan.machines {
-        lines.push(format!("keep    its definition on {machine}: run `{undefine}` there"));
-    }
+    lines
+        .extend(plan.machines.iter().map(|machine| format!("delete  its definition on {machine}")));
     lines.push("keep    its backups and its replicas".into());
     lines
-}
-
-fn delete_file(path: &Path) -> Result<()> {
-    if resolve::on_volume(path)?.is_some() && Disk::named(path)?.find_history()?.is_some() {
-        return delete::disk(path, Deletion { if_no_snapshots: false, is_forced: false }).map(drop);
-    }
-    Ok(fs::remove_file(path)?)
 }
 
 fn carry_out(managed: &Managed, plan: &DeletedVm) -> Result<()> {
@@ -194,26 +183,39 @@ fn carry_out(managed: &Managed, plan: &DeletedVm) -> Result<()> {
     };
     paths.sort_by_cached_key(is_state);
     for path in &paths {
-        delete_file(path).with_context(|| format!("cannot delete {}", encode(path)))?;
+        upkeep::delete_file(path).with_context(|| format!("cannot delete {}", encode(path)))?;
     }
     let mut lists = Expectations::read();
     plan.expected.iter().try_for_each(|subject| lists.forget_exactly(subject))?;
-    Domain::named(name).undefine(keeps_tpm)?;
-    super::remove_own_directories(name, &paths);
-    Ok(())
+    managed.copy()?.iter().try_for_each(|copy| copy.undefine(keeps_tpm))?;
+    upkeep::remove_own_directories(name, &paths);
+    let Some(entry) = &managed.entry else { return Ok(()) };
+    owners::release(managed.uuid(), &entry.record.vm.exclusive)?;
+    // Last: after a crash before this, the record still leads to the rest.
+    let end = |entry: &mut Entry| {
+        entry.record.delete(now_ms());
+        entry.record.copies.extend(plan.machines.iter().cloned());
+        Ok(())
+    };
+    managed.registry.update(managed.uuid(), end).map(drop)
 }
 
 /// Runs the command.
 pub fn run(DeleteVm { vm, consent }: &DeleteVm, json: bool) -> Result<()> {
     let untouched = || format!("{vm} was not deleted");
-    let mut managed = Managed::open(vm, Task::Delete)?;
+    let open = || Managed::for_task(vm, Task::Delete, Access::Change);
+    let mut managed = open()?;
     let mut listed = plan(&managed).with_context(untouched)?;
     if !json {
         describe(&listed).iter().for_each(|line| outln!("{line}"));
     }
+    if !consent.yes {
+        // A person may take any time to answer.
+        managed.lock = Ok(Lock::default());
+    }
     if consent.is_given(&format!("Delete {vm}?"))? {
         if !consent.yes {
-            managed = Managed::open(vm, Task::Delete)?;
+            managed = open()?;
             let now = plan(&managed).with_context(untouched)?;
             require!(now.files == listed.files, Busy, "{vm} has just changed; nothing was done");
         }

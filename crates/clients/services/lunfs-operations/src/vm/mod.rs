@@ -1,26 +1,24 @@
-//! `lunfs vm`, except its list. Each command works on a domain of this machine's libvirt.
+//! `lunfs vm`, except its list. Each command works on a domain of any machine.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `managed` | the domain of a command, with its current definition, and the other VMs |
 //! | `add` | gives a domain exports, and puts its state on a volume |
 //! | `snapshots`, `rollback` | the snapshots of all its disks and its state; a return to one |
 //! | `clone`, `delete` | a new domain on clones; the end of a domain |
+//! | `rename`, `info` | another name; its files and snapshots |
 
 mod add;
 mod clone;
 mod delete;
-mod managed;
+pub mod info;
+mod rename;
 mod rollback;
 mod snapshots;
 
-use std::fs;
-use std::path::PathBuf;
-
 use anyhow::Result;
 use lunfs_cli::vm::{SnapshotCommand, VmCommand};
+use lunfs_client::failure::require;
 use lunfs_client::terminal::out::{self, outln};
-use lunfs_vm::census;
 use serde::Serialize;
 
 use crate::replicate::{failover, switch};
@@ -40,18 +38,20 @@ pub fn run(command: &VmCommand, json: bool) -> Result<()> {
             rollback::run(named, *with_detached, json)
         }
         VmCommand::Clone(options) => clone::run(options, json),
+        VmCommand::Rename(options) => rename::run(options, json),
         VmCommand::Delete(options) => delete::run(options, json),
         VmCommand::Failover(options) => return failover::run(options, json),
         VmCommand::Switch(options) => return switch::run(options, json),
     };
     // Other machines learn of the change now. After a failure they do from the timer.
-    result.inspect(|()| drop(census::refresh()))
+    result.inspect(|()| drop(crate::upkeep::exchange()))
 }
 
-/// Removes the directories of deleted files that are named after their VM, and are empty now.
-fn remove_own_directories(name: &str, files: &[PathBuf]) {
-    let dirs = files.iter().filter_map(|path| path.parent());
-    dirs.filter(|dir| dir.ends_with(name)).for_each(|dir| drop(fs::remove_dir(dir)));
+/// Fails unless a new name suits libvirt, HA and the names of files.
+fn ensure_valid_name(name: &str) -> Result<()> {
+    lunfs_ha::table::name(name)?;
+    require!(!name.starts_with(['-', '.']), Invalid, "a name begins with neither - nor .");
+    Ok(())
 }
 
 /// Prints a result as JSON, or else these lines.

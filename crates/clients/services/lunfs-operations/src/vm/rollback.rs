@@ -34,10 +34,10 @@ use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
 use lunfs_vm::libvirt::state::{give_to_swtpm, tpm_as_file};
 use lunfs_vm::libvirt::{Libvirt, TpmState, Xml};
 use lunfs_vm::proxmox::Task;
-use lunfs_vm::{Attachment, File, Hypervisor as _, Role, ensure_settled};
+use lunfs_vm::{Attachment, File, Hypervisor as _, Identity, NewVm, Role, ensure_settled};
 
-use super::managed::{Managed, has_local_state};
 use super::snapshots::Snapshot;
+use crate::managed::{Access, Managed, has_local_state};
 use crate::saved_vm::SavedVm;
 use crate::stored::{NVRAM, TPM};
 use crate::{placement, power};
@@ -139,7 +139,7 @@ impl State {
 
 /// Fails if another VM uses a file that the rollback would change.
 fn ensure_own(managed: &Managed, disks: &[Disk], states: &[State]) -> Result<()> {
-    let users = managed.others()?.users;
+    let users = managed.others()?;
     let of_disks = disks.iter().map(|disk| PathBuf::from(decode(&disk.shown())));
     for path in of_disks.chain(states.iter().map(|state| state.path.clone())) {
         if let Some(user) = users.user_of(&path)? {
@@ -161,14 +161,15 @@ pub fn run(
     with_detached: bool,
     json: bool,
 ) -> Result<()> {
-    let managed = Managed::open(vm, Task::Rollback(name))?;
+    let mut managed = Managed::for_task(vm, Task::Rollback(name), Access::Change)?;
     managed.ensure_stopped()?;
+    let vm = &managed.vm.name.clone();
     let unchanged = || format!("{vm} was not rolled back");
-    let _alone = Libvirt.lock(&managed.vm).with_context(unchanged)?;
     let snapshot = Snapshot::find(&managed, name)?;
     let disks = &snapshot.disks;
     let saved = snapshot.vm()?;
-    managed.ensure_current_state().with_context(unchanged)?;
+    let is_idle = managed.ensure_not_elsewhere().and_then(|()| managed.ensure_current_state());
+    is_idle.and_then(|()| managed.fetch()).with_context(unchanged)?;
     let text = definition(&managed, &snapshot, &saved).with_context(unchanged)?;
     require!(
         managed.ha.is_none() || !has_local_state(&Xml::parse(&text)?.files())?,
@@ -204,9 +205,9 @@ pub fn run(
             rollback = advice!("lunfs vm snapshot rollback {} {}", vm, name)
         )
     };
-    let begun = set_marks(disks, Some(name))
-        .and_then(|()| check())
-        .and_then(|()| Libvirt.install(vm, &text));
+    let new = NewVm { name: vm.clone(), definition: text, ..NewVm::default() };
+    let install = || lunfs_vm::install(&new, Identity::Same, managed.lock.as_ref().ok());
+    let begun = set_marks(disks, Some(name)).and_then(|()| check()).and_then(|()| install());
     if let Err(why) = begun {
         // libvirt may have failed only after it has stored the definition.
         let is_same =
@@ -221,7 +222,9 @@ pub fn run(
         for state in &states {
             state.write().with_context(|| format!("cannot write {}", encode(&state.path)))?;
         }
-        power::redefine(vm)?;
+        if managed.ha.is_some() {
+            power::redefine(vm)?;
+        }
         // Before the marks go: a crash in between must not undo the rollback of one volume.
         points::sync(disks)?;
         set_marks(disks, None)

@@ -13,7 +13,6 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::errln;
 use lunfs_client::terminal::table::Table;
-use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_mover::plan::OF_VM;
 use lunfs_mover::points::{self, NewPoint, Point};
 use lunfs_mover::snapshots::{self, Leaving, Mode};
@@ -24,9 +23,10 @@ use lunfs_sys::text::decode;
 use lunfs_vm::proxmox::Task;
 use lunfs_vm::{ensure_settled, existing};
 
-use super::managed::Managed;
+use crate::managed::{Access, Managed};
 use crate::saved_vm::SavedVm;
 use crate::source::{Instant, Source};
+use crate::vm_files::is_shared;
 
 /// A snapshot of a VM, as far as it is found.
 pub struct Snapshot {
@@ -36,12 +36,6 @@ pub struct Snapshot {
     pub disks: Vec<Disk>,
     /// Why it cannot be used.
     defect: Option<String>,
-}
-
-/// Whether several VMs may write a file.
-pub fn is_shared(disk: &Disk) -> Result<bool> {
-    Ok(disk.find_history()?.is_some()
-        && (disk.xattr(SHARED_XATTR)?.is_some() || disk.is_anchored()?))
 }
 
 fn has_snapshot(disk: &Disk, full_name: &str) -> Result<bool> {
@@ -162,7 +156,7 @@ fn disks_of(managed: &Managed) -> Result<Vec<Disk>> {
 pub fn source_of(managed: &Managed) -> Result<Source> {
     let name = &managed.vm.name;
     let drives = managed.drives()?;
-    let Source { disks, names, vm } = Source::of_vm(name)?;
+    let Source { disks, names, vm } = Source::of(managed.vm.clone())?;
     let mut source = Source { disks: Vec::new(), names: Vec::new(), vm };
     for (disk, stored) in disks.into_iter().zip(names) {
         let is_same = |other: &Disk| other.shown() == disk.shown();
@@ -174,16 +168,16 @@ pub fn source_of(managed: &Managed) -> Result<Source> {
         }
     }
     require!(!source.disks.is_empty(), Unsupported, "it writes no disk of its own");
-    managed.ensure_not_elsewhere(&Vec::from_iter(&source.disks))?;
+    managed.ensure_not_elsewhere()?;
     managed.ensure_current_state()?;
     Ok(source)
 }
 
 /// Snapshots all disks of a source, and returns its VM as of then. A failure leaves no snapshot.
-pub fn take(source: &Source, full_name: &str) -> Result<(SavedVm, Instant)> {
+pub fn take(managed: &Managed, source: &Source, full_name: &str) -> Result<(SavedVm, Instant)> {
     let disks = Vec::from_iter(&source.disks);
-    let mut instant =
-        source.snapshot(&disks, full_name).inspect_err(|_| discard(source, full_name))?;
+    let mut instant = Source::snapshot_held(managed, &disks, full_name)
+        .inspect_err(|_| discard(source, full_name))?;
     let definition = instant.definition.take().expect("the source is a VM");
     Ok((SavedVm { definition, disks: source.names.clone() }, instant))
 }
@@ -199,9 +193,8 @@ pub fn discard(source: &Source, full_name: &str) {
 
 /// Runs `lunfs vm snapshot create`.
 pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<()> {
-    let managed = Managed::open(vm, Task::Snapshot(name))?;
+    let managed = Managed::for_task(vm, Task::Snapshot(name), Access::Change)?;
     let not_taken = || format!("no snapshot of {vm} was taken");
-    let _alone = managed.lock_snapshots()?;
     let source = source_of(&managed).with_context(not_taken)?;
     let full_name = format!("{OF_VM}{name}");
     for disk in disks_of(&managed)? {
@@ -215,7 +208,7 @@ pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<
     // First: after a crash, the record of an earlier snapshot of this name would pass for its own.
     source.disks.iter().try_for_each(|disk| points::forget(disk, &full_name))?;
     points::sync(&source.disks)?;
-    let (saved, instant) = take(&source, &full_name).with_context(not_taken)?;
+    let (saved, instant) = take(&managed, &source, &full_name).with_context(not_taken)?;
     let record = || {
         let definition = saved.encode()?;
         let new = NewPoint {
@@ -238,22 +231,27 @@ pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<
     instant.stuck.map_or(Ok(()), Err)
 }
 
-/// Runs `lunfs vm snapshot list`.
-pub fn list(vm: &str, json: bool) -> Result<()> {
-    let managed = Managed::open(vm, Task::ListSnapshots)?;
-    let disks = disks_of(&managed)?;
+/// The snapshots of a VM, oldest first.
+pub fn all_of(managed: &Managed) -> Result<Vec<VmSnapshot>> {
+    let disks = disks_of(managed)?;
     let mut found = BTreeMap::new();
     for disk in &disks {
         for version in disk.find_history()?.map(|history| history.versions).unwrap_or_default() {
             let Some(name) = version.name.strip_prefix(OF_VM) else { continue };
             if !found.contains_key(name) {
-                found.insert(name.to_owned(), Snapshot::among(&managed, &disks, name)?);
+                found.insert(name.to_owned(), Snapshot::among(managed, &disks, name)?);
             }
         }
     }
-    let rows = found.into_values().flatten().map(|snapshot| snapshot.row(&managed));
+    let rows = found.into_values().flatten().map(|snapshot| snapshot.row(managed));
     let mut snapshots = rows.collect::<Result<Vec<_>>>()?;
     snapshots.sort_by_key(|row| row.created_ms);
+    Ok(snapshots)
+}
+
+/// Runs `lunfs vm snapshot list`.
+pub fn list(vm: &str, json: bool) -> Result<()> {
+    let snapshots = all_of(&Managed::for_task(vm, Task::ListSnapshots, Access::Read)?)?;
     let mut table = Table::new(&["snapshot", "created", ">disks", ""]);
     for VmSnapshot { name, created_ms, disks, defect, .. } in &snapshots {
         let created =
@@ -271,7 +269,7 @@ pub fn delete(
     is_forced: bool,
     json: bool,
 ) -> Result<()> {
-    let managed = Managed::open(vm, Task::DeleteSnapshot(name))?;
+    let managed = Managed::for_task(vm, Task::DeleteSnapshot(name), Access::Change)?;
     let snapshot = Snapshot::find(&managed, name)?;
     let row = snapshot.row(&managed)?;
     let full_name = &*snapshot.full_name;

@@ -223,7 +223,7 @@ pub(super) fn lock(path: &Path) -> Result<fs::File> {
 }
 
 /// Takes a lock that the commands of this machine share.
-pub(super) fn lock_named(name: &str) -> Result<fs::File> {
+pub(crate) fn lock_named(name: &str) -> Result<fs::File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(LOCKS)?;
     let file = fs::File::create(Path::new(LOCKS).join(name))?;
     Ok(file.lock().map(|()| file)?)

@@ -22,6 +22,8 @@ pub const RUNNING: &str = "/run/libvirt/qemu";
 pub(super) const DEFINED: &str = "/etc/libvirt/qemu";
 /// A directory for each domain, with a file for each snapshot.
 pub(super) const SNAPSHOTS: &str = "/var/lib/libvirt/qemu/snapshot";
+/// The memory of the domains that libvirt has saved.
+const SAVED: &str = "/var/lib/libvirt/qemu/save";
 /// What libvirt replaces in the name of a PID file, and in that of no other file.
 const ESCAPES: [(&str, &str); 5] =
     [("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ("'", "&apos;"), ("\"", "&quot;")];
@@ -179,6 +181,16 @@ impl Domain {
         self.read_own(RUNNING)
     }
 
+    /// Its status, if its QEMU runs.
+    pub fn live(&self) -> Result<Option<String>> {
+        if self.is_running() { self.status() } else { Ok(None) }
+    }
+
+    /// Whether libvirt resumes its saved memory at its next start.
+    pub fn has_managed_save(&self) -> Result<bool> {
+        Ok(self.file(SAVED, "save").try_exists()?)
+    }
+
     /// When libvirt has last saved its config.
     pub fn config_saved(&self) -> Option<SystemTime> {
         modified(self.file(DEFINED, "xml"))
@@ -230,6 +242,7 @@ impl Domain {
     /// Removes it from libvirt, with its list of snapshots. Its UEFI variables stay.
     pub fn undefine(&self, keeps_tpm: bool) -> Result<()> {
         let mut options = vec!["--keep-nvram", "--snapshots-metadata", "--checkpoints-metadata"];
+        options.push("--managed-save");
         options.extend(keeps_tpm.then_some("--keep-tpm"));
         self.run("undefine", &options, "").map(drop)
     }

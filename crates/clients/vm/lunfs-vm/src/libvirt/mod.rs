@@ -14,11 +14,6 @@
 //! | [`state`] | puts UEFI variables and the state of a TPM on a volume |
 //! | `settings`, `setup` | reads `qemu.conf`; what a machine needs for a volume |
 //! | [`autostart`] | starts the domains that have lacked a volume at boot |
-//!
-//! libvirt has no lock that keeps a domain from migrating. So its lock is one on the volume of its
-//! first disk. The holder takes it, and then checks that libvirt has begun no migration. A
-//! migration begins, and then the hook of its destination waits for that lock. Whichever comes
-//! second sees the other.
 
 pub mod autostart;
 pub mod copy;
@@ -38,28 +33,21 @@ pub mod users;
 mod vhost;
 mod xml;
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lunfs_client::failure::{refuse, require};
-use lunfs_client::location::whole_mount;
-use lunfs_client::records::Records;
 use lunfs_client::terminal::out::errln;
-use lunfs_client::wait::poll;
-use lunfs_mover::plan::digest;
 use lunfs_rules::advice;
-use lunfs_rules::ha::lock::Record;
 use lunfs_rules::quoted;
-use lunfs_sys::Mount;
 
 pub use self::domain::{Domain, RUNNING, define, defined, has_daemon, ping, running, started};
 use self::domain::{VIRSH, virsh};
 pub use self::files::{DirectFiles, direct_files};
 pub use self::standby::ClonedDomain;
 pub use self::xml::{TPM_STATES, TpmState, Xml};
-use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause, Preferred};
+use crate::manager::{Claim, Commands, Hypervisor, NewVm, Pause, Preferred};
 use crate::vm::{Attachment, File, Role, Vm};
 
 /// This machine's libvirt.
@@ -94,32 +82,17 @@ pub fn define_with_exports_command(path: &str) -> String {
     format!("lunfs libvirt-xml <{} | virsh define /dev/stdin", quoted(path))
 }
 
-/// The name of a domain's lock. Domains share 4,096 of them.
-fn lock_name(uuid: &str) -> String {
-    format!("still-{}", &digest(uuid)[..3])
-}
-
-/// The mounts of the disks that are found on volumes.
-fn mounts_of(files: &[File]) -> impl Iterator<Item = Mount> {
-    let disks = files.iter().filter(|file| file.role == Role::Disk);
-    disks.filter_map(|disk| Some(whole_mount(&disk.on_volume().ok()??.mount)))
-}
-
-/// Waits until no machine holds a domain still that is about to migrate to this one.
-pub fn wait_until_released(xml: &str) -> Result<()> {
-    let xml = Xml::parse(xml)?;
-    let name = lock_name(&xml.uuid());
-    for mount in mounts_of(&xml.files()) {
-        // On a volume that is full or read-only the lock cannot be created, and has no holder.
-        let Ok(Some(records)) = Records::<Record>::find(&mount) else { continue };
-        let is_free = || !matches!(records.try_lock(&name, true), Ok(None));
-        require!(
-            poll(LOCK_TIMEOUT, || is_free().then_some(())).is_some(),
-            Busy,
-            "a backup or a replication holds its guest still; repeat the migration"
-        );
-    }
-    Ok(())
+/// A stopped domain with this definition, which this machine's libvirt need not have.
+pub fn describe_stored(definition: &str) -> Result<Vm> {
+    let xml = Xml::parse(definition)?;
+    Ok(Vm {
+        name: xml.name().unwrap_or_default().into(),
+        uuid: Some(xml.uuid()),
+        definition: definition.into(),
+        files: files_with_paths(&xml),
+        is_absent: true,
+        ..Vm::default()
+    })
 }
 
 /// Only libvirt knows the path of a volume in a pool that is no directory of this machine.
@@ -174,15 +147,6 @@ impl Hypervisor for Libvirt {
     fn uuid_of(&self, name: &str) -> Result<Option<String>> {
         let xml = Domain::named(name).dump_xml(&[])?;
         Ok(Some(Xml::parse(&xml)?.uuid()).filter(|uuid| !uuid.is_empty()))
-    }
-
-    fn lock(&self, vm: &Vm) -> Result<fs::File> {
-        let mut mounts = mounts_of(&vm.files).filter(|mount| !mount.is_read_only());
-        let mount = mounts.next().context("it writes no disk on a volume")?;
-        let records = Records::<Record>::create(&mount)?;
-        let name = lock_name(vm.uuid.as_deref().unwrap_or_default());
-        poll(LOCK_TIMEOUT, || records.try_lock(&name, false).transpose())
-            .context("another backup or replication holds its lock")?
     }
 
     fn is_running(&self, name: &str) -> Result<bool> {

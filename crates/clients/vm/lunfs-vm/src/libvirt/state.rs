@@ -14,8 +14,10 @@ use anyhow::{Context, Result};
 use lunfs_client::disk::unique;
 use lunfs_client::failure::{if_found, refuse, require};
 use lunfs_client::terminal::out::errln;
+use lunfs_format::xattr::VM_XATTR;
 use lunfs_paths::{resolve, series};
 use lunfs_sys::replace::Draft;
+use rustix::fs::{XattrFlags, fsetxattr};
 
 use super::copy::StatePaths;
 use super::domain::{Domain, define};
@@ -42,11 +44,15 @@ pub fn give_to_swtpm(path: &Path) -> Result<()> {
     lchown(path, user, None).with_context(|| format!("cannot give {} to swtpm", path.display()))
 }
 
-/// Creates a file with this owner, unless one has its name. Returns whether it has done so.
-fn create(path: &Path, bytes: &[u8], owner: Option<u32>) -> Result<bool> {
+/// Creates a file with this owner, unless one has its name. Returns whether it has done so. It
+/// names the VM with this UUID from the start.
+pub fn create(path: &Path, bytes: &[u8], owner: Option<u32>, uuid: Option<&str>) -> Result<bool> {
     let write = || {
         let draft = Draft::of(path, bytes, 0o600)?;
         fchown(draft.file(), owner, None)?;
+        if let Some(uuid) = uuid {
+            fsetxattr(draft.file(), VM_XATTR, uuid.as_bytes(), XattrFlags::empty())?;
+        }
         // Durable before a definition names it: after a crash in between, libvirt would make new
         // state.
         match draft.create() {
@@ -92,7 +98,7 @@ fn new_tpm() -> Result<Vec<u8>> {
 
 /// Creates the file of a new TPM, unless it exists.
 pub fn create_tpm(path: &Path) -> Result<()> {
-    create(path, &tpm_as_file(&new_tpm()?)?, users::of_tpm()?).map(drop)
+    create(path, &tpm_as_file(&new_tpm()?)?, users::of_tpm()?, None).map(drop)
 }
 
 /// UEFI variables or a TPM, and where they are now.
@@ -149,8 +155,9 @@ impl State {
     /// Gives it a file on a volume. Returns the path of that if it is a new one, beside `disk`.
     fn place(&self, xml: &Xml<'_>, disk: &Path) -> Result<Option<String>> {
         let Some(bytes) = self.contents(xml)? else { return Ok(None) };
+        let uuid = xml.uuid();
         if self.is_in_place {
-            return create(&self.path, &bytes, self.owner(disk)?).map(|_| None);
+            return create(&self.path, &bytes, self.owner(disk)?, Some(&uuid)).map(|_| None);
         }
         let name = xml.name().unwrap_or_default();
         let extension = if self.role == Role::Tpm { "tpm" } else { "nvram" };
@@ -161,7 +168,7 @@ impl State {
                 continue;
             }
             let path = series::place(&path, 0)?;
-            if create(&path, &bytes, self.owner(disk)?)? {
+            if create(&path, &bytes, self.owner(disk)?, Some(&uuid))? {
                 let new = path.display();
                 let old = self.path.display();
                 match self.bytes {

@@ -123,6 +123,11 @@ impl<'x> Xml<'x> {
         &self.0.input_text()[self.root().range()]
     }
 
+    /// The text of the domain, also in a status.
+    pub fn domain_text(&self) -> &'x str {
+        &self.0.input_text()[self.domain().range()]
+    }
+
     /// Its devices and firmware, but none in `<metadata>`, which belongs to applications.
     pub(super) fn devices(&self) -> impl Iterator<Item = Node<'_, '_>> {
         let root = self.domain();

@@ -100,6 +100,12 @@ pub(crate) fn own_ids() -> Result<Vec<u32>> {
     Ok(names_in(CONFIGS, ".conf")?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
+/// Whether the cluster is known to have no VM with this ID on another node.
+pub(crate) fn is_on_no_other_node(vmid: u32) -> Result<bool> {
+    let is_up = Path::new(CONFIGS).try_exists()?;
+    Ok(is_up && (own_ids()?.contains(&vmid) || !guests()?.contains_key(&vmid)))
+}
+
 /// The VMs that are under the HA of Proxmox VE.
 pub(crate) fn under_ha() -> Result<Vec<u32>> {
     let resources = read(HA_RESOURCES)?.unwrap_or_default();
@@ -121,6 +127,8 @@ pub enum Task<'a> {
     DeleteSnapshot(&'a str),
     /// Clones it under this name.
     Clone(&'a str),
+    /// Gives it this name.
+    Rename(&'a str),
     /// Deletes it.
     Delete,
 }
@@ -140,6 +148,7 @@ pub fn ensure_not_own(name: &str, task: Task<'_>) -> Result<()> {
         Task::Rollback(name) => advice!("qm rollback {} {}", vmid, name).to_string(),
         Task::DeleteSnapshot(name) => advice!("qm delsnapshot {} {}", vmid, name).to_string(),
         Task::Clone(name) => advice!("qm clone {} NEW_ID --name {}", vmid, name).to_string(),
+        Task::Rename(name) => advice!("qm set {} --name {}", vmid, name).to_string(),
         Task::Delete => format!(
             "{destroy}, and {remove} if needed",
             destroy = advice!("qm destroy {} --purge", vmid),
@@ -271,6 +280,20 @@ fn freeze_status(vmid: u32) -> Result<String> {
     Ok(Vec::from_iter(status.split_whitespace()).join(" "))
 }
 
+/// Keeps a VM on this node until the result is closed, and keeps other holders out.
+pub(crate) fn lock(name: &str) -> Result<fs::File> {
+    let path = format!("{LOCKS}/lock-{}.conf", id_of(name));
+    let open = |()| fs::File::options().append(true).create(true).open(&path);
+    let file = fs::create_dir_all(LOCKS).and_then(open);
+    let file = file.with_context(|| format!("cannot open {path}"))?;
+    let attempt = || match file.try_lock() {
+        Err(TryLockError::WouldBlock) => None,
+        result => Some(result),
+    };
+    poll(LOCK_TIMEOUT, attempt).context("a command of Proxmox VE holds its lock")??;
+    Ok(file)
+}
+
 impl Hypervisor for Proxmox {
     fn list(&self, only_running: bool) -> Result<Vec<String>> {
         // `qm` would list nothing without it.
@@ -299,25 +322,13 @@ impl Hypervisor for Proxmox {
             has_agent: config.may_freeze(),
             files: files(&definition)?,
             pending: Vec::new(),
+            is_absent: false,
             definition,
         })
     }
 
     fn uuid_of(&self, name: &str) -> Result<Option<String>> {
         Ok(Config(&read_config(id_of(name))?).uuid())
-    }
-
-    fn lock(&self, vm: &Vm) -> Result<fs::File> {
-        let path = format!("{LOCKS}/lock-{}.conf", id_of(&vm.name));
-        let open = |()| fs::File::options().append(true).create(true).open(&path);
-        let file = fs::create_dir_all(LOCKS).and_then(open);
-        let file = file.with_context(|| format!("cannot open {path}"))?;
-        let attempt = || match file.try_lock() {
-            Err(TryLockError::WouldBlock) => None,
-            result => Some(result),
-        };
-        poll(LOCK_TIMEOUT, attempt).context("a command of Proxmox VE holds its lock")??;
-        Ok(file)
     }
 
     fn is_running(&self, name: &str) -> Result<bool> {
@@ -395,7 +406,7 @@ impl Hypervisor for Proxmox {
     }
 
     fn install(&self, name: &str, definition: &str) -> Result<()> {
-        let _lock = self.lock(&Vm { name: name.into(), ..Vm::default() })?;
+        let _lock = lock(name)?;
         new::install(id_of(name), definition)
     }
 

@@ -187,3 +187,12 @@ fn a_config_with_an_old_disk_is_replaced_unless_it_may_have_an_edit() {
         assert_eq!(machine.is_behind(config, is_running), is_behind, "{config:?} {is_running}");
     }
 }
+
+/// A failover would have attached the disk twice.
+#[test]
+fn a_disk_that_an_edit_gives_another_target_moves_when_its_domain_ends() {
+    let mut machine = Machine::defined("sda=x");
+    assert_eq!(machine.merge("vda=x", Some("sda=x")), "sda=x");
+    assert!(!machine.is_behind(Some("vda=x"), true));
+    assert_eq!(machine.merge("vda=x", Some("sda=x.")), "vda=x");
+}

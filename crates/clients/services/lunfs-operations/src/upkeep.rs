@@ -1,0 +1,69 @@
+//! Keeps the records of VMs current, with what HA and the expectations have of them.
+
+use std::path::Path;
+
+use anyhow::{Error, Result};
+use lunfs_client::failure::refuse;
+use lunfs_disks::expected::Expectations;
+use lunfs_ha::vm_records;
+use lunfs_rules::vm_record::Phase;
+use lunfs_vm::records::{Registry, owners, upkeep};
+use lunfs_vm::survey;
+
+/// Lets the expectations of renamed VMs follow them.
+pub(crate) fn follow_renames(registry: &Registry) -> Result<()> {
+    let (mut entries, _) = registry.all()?;
+    entries.retain(|entry| entry.record.phase == Phase::Ready);
+    if entries.is_empty() {
+        return Ok(());
+    }
+    let mut lists = Expectations::read();
+    entries.iter().try_for_each(|entry| lists.rename(&entry.record.vm.uuid, &entry.record.vm.name))
+}
+
+/// Tells the other machines what this one knows, and learns what they do. It changes nothing else.
+pub fn exchange() -> Result<()> {
+    let registry = Registry::open()?;
+    let mut errors = vm_records::follow_all(&registry);
+    errors.extend(survey::refresh(&registry).err());
+    all_of(&errors)
+}
+
+/// Does all that is due. A step that fails delays no other.
+pub fn run() -> Result<()> {
+    let registry = &Registry::open()?;
+    let mut errors = vm_records::follow_all(registry);
+    errors.extend(upkeep::discard_unfinished(registry));
+    errors.extend(upkeep::refresh_copies(registry));
+    errors.extend(upkeep::follow_moves(registry, false));
+    errors.extend(follow_renames(registry).err());
+    errors.extend(survey::refresh(registry).err());
+    all_of(&errors)
+}
+
+/// Moves the records whose disks have all left their volumes.
+pub fn follow_moves() -> Result<()> {
+    all_of(&upkeep::follow_moves(&Registry::open()?, true))
+}
+
+fn all_of(errors: &[Error]) -> Result<()> {
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let mut all = Vec::from_iter(errors.iter().map(|why| format!("{why:#}")));
+    all.dedup();
+    refuse!(Failed, "{}", all.join("; "))
+}
+
+/// Fails if a VM uses a disk that is about to be deleted, rolled back or shrunk.
+pub fn ensure_unused(disk: &Path) -> Result<()> {
+    // The daemon refuses such a change of any other user.
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let registry = Registry::open()?;
+    // What these fail to store is still in libvirt's files, or in a census.
+    drop(vm_records::follow_all(&registry));
+    drop(upkeep::publish(&registry));
+    owners::ensure_unused(&registry, disk)
+}

@@ -1,0 +1,62 @@
+//! `lunfs vm rename`. The record changes first, and the definitions of all machines follow it.
+
+use anyhow::{Context, Result};
+use lunfs_cli::vm::Rename;
+use lunfs_cli::vm_output::RenamedVm;
+use lunfs_ha::admin::workloads;
+use lunfs_ha::vm_records;
+use lunfs_sys::now_ms;
+use lunfs_vm::libvirt::{Domain, Xml};
+use lunfs_vm::proxmox::Task;
+use lunfs_vm::records::{Entry, copies};
+
+use crate::managed::{Access, Managed};
+use crate::upkeep;
+
+fn rename(managed: &Managed, name: &str) -> Result<()> {
+    let registry = &managed.registry;
+    if let Some(site) = &managed.ha {
+        workloads::rename(site, &managed.vm.name, name)?;
+        // After a crash in between, the timer or the next command does this.
+        return vm_records::follow(registry, site, name);
+    }
+    let rename = |Entry { record, .. }: &mut Entry| {
+        record.definition = Xml::parse(&record.definition)?.with_name(name);
+        record.defined_ms = now_ms();
+        record.vm.name = name.into();
+        Ok(())
+    };
+    registry.update(managed.uuid(), rename).map(drop)
+}
+
+/// Runs the command.
+pub fn run(Rename { vm, name }: &Rename, json: bool) -> Result<()> {
+    let managed = Managed::for_task(vm, Task::Rename(name), Access::Change)?;
+    let registry = &managed.registry;
+    let old = managed.vm.name.clone();
+    let check = || {
+        super::ensure_valid_name(name)?;
+        managed.entry.as_ref().context("it has no disk on a volume, or lacks one")?;
+        managed.ensure_stopped()?;
+        managed.ensure_not_elsewhere()?;
+        lunfs_vm::ensure_unknown(registry, &Domain { name: name.clone(), uuid: String::new() })
+    };
+    if old != *name {
+        check().with_context(|| format!("{old} was not renamed"))?;
+        rename(&managed, name)?;
+    }
+    let follow = || {
+        let entry = registry.find(managed.uuid())?.context("its record is gone")?;
+        if managed.copy()?.is_some_and(|copy| copy.name != *name) {
+            copies::fetch(registry, &entry)?;
+        }
+        upkeep::follow_renames(registry)
+    };
+    follow()
+        .with_context(|| format!("{old} is called {name} now, but the timer must finish that"))?;
+    let line =
+        format!("{old} is called {name} now; its files and its backups so far keep their names");
+    let renamed = RenamedVm { name: name.clone(), previous_name: old, uuid: managed.uuid().into() };
+    super::print(json, renamed, [line]);
+    Ok(())
+}

@@ -1,0 +1,22 @@
+//! The record of each VM on a volume, by the rules of `lunfs_rules::vm_record` (R56).
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `registry` | finds, changes and moves records |
+//! | [`census`] | the VMs without a record, and what hosts of 0.7.0 read and lock |
+//! | `lock` | the one lock of a VM |
+//! | [`owners`] | the VM that a file names |
+//! | [`copies`] | keeps this machine's libvirt and the records in step |
+//! | [`hook`] | what libvirt's hook refuses and notes |
+//! | [`upkeep`] | what the timer does |
+
+pub mod census;
+pub mod copies;
+pub mod hook;
+mod lock;
+pub mod owners;
+mod registry;
+pub mod upkeep;
+
+pub use self::lock::{Lock, wait_until_released};
+pub use self::registry::{Entry, Registry, Volume};

@@ -1,0 +1,221 @@
+//! What a user may expect of VMs, from their history alone.
+//!
+//! The user knows that an edit with `virsh` reaches the other machine only with the timer, and
+//! follows the advice of a refused start.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+
+use super::site::{Outcome, Site};
+use super::stand_in::{between, files_of};
+
+const NAMES: [&str; 7] = ["web", "db", "app", "mail", "dns", "shop", "wiki"];
+const VMS_MAX: usize = 4;
+/// The share of commands that are killed.
+const KILLS: f64 = 0.25;
+
+/// A file of a VM.
+#[derive(Clone, Debug)]
+pub struct File {
+    /// Where it was last seen.
+    pub path: String,
+    /// What was last written to it.
+    pub tag: u64,
+}
+
+/// What a VM is at one time.
+#[derive(Clone, Debug, Default)]
+pub struct Image {
+    /// The description in its definition.
+    pub note: u64,
+    /// By the name of the drive, which a VM never uses twice, or `nvram`.
+    pub files: BTreeMap<String, File>,
+}
+
+/// A VM.
+#[derive(Clone, Debug, Default)]
+pub struct Vm {
+    pub name: String,
+    pub uuid: String,
+    /// The machine on which it runs, or its user has last worked with `virsh`.
+    pub home: usize,
+    /// That has its current definition.
+    pub is_defined: bool,
+    /// That has an edit, and its timer has not run since.
+    pub is_edited: bool,
+    pub is_running: bool,
+    pub is_under_ha: bool,
+    pub image: Image,
+    pub snapshots: BTreeMap<String, Image>,
+    /// The disks that it has lost.
+    pub detached: BTreeMap<String, File>,
+    /// The drives that it has ever had.
+    pub drives: u8,
+}
+
+/// The site, and what is expected of it.
+pub struct Lives<'w> {
+    pub site: Site<'w>,
+    pub random: Rng,
+    pub vms: Vec<Vm>,
+    /// The disks of deleted VMs that had been detached.
+    pub orphans: Vec<File>,
+    last_number: u64,
+}
+
+impl<'w> Lives<'w> {
+    pub fn new(site: Site<'w>, seed: u64) -> Lives<'w> {
+        let random = Rng::with_seed(seed);
+        Lives { site, random, vms: Vec::new(), orphans: Vec::new(), last_number: 0 }
+    }
+
+    /// A number that no tag, note or name has yet.
+    pub fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    pub fn new_uuid(&mut self) -> String {
+        format!("00000000-0000-4000-8000-{:012x}", self.number())
+    }
+
+    /// The index of a VM that fits.
+    pub fn pick(&mut self, fits: impl Fn(&Vm) -> bool) -> Option<usize> {
+        let all = Vec::from_iter((0..self.vms.len()).filter(|index| fits(&self.vms[*index])));
+        self.random.choice(all)
+    }
+
+    /// A name that no VM has, also in the view of a machine that lacks the last edits.
+    pub fn free_name(&mut self) -> Result<String> {
+        (0..self.vms.len()).try_for_each(|index| self.settle(index))?;
+        let free = NAMES.iter().filter(|name| self.vms.iter().all(|vm| vm.name != **name));
+        Ok((*self.random.choice(Vec::from_iter(free)).context("no name is free")?).into())
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.vms.len() >= VMS_MAX
+    }
+
+    /// Waits for the timer of a machine.
+    pub fn run_timer(&mut self, at: usize) -> Result<()> {
+        self.site.must(at, "lunfs publish-vms")?;
+        self.vms.iter_mut().filter(|vm| vm.home == at).for_each(|vm| vm.is_edited = false);
+        Ok(())
+    }
+
+    /// Waits until the edits of a VM have reached the volume.
+    pub fn settle(&mut self, index: usize) -> Result<()> {
+        if self.vms[index].is_edited { self.run_timer(self.vms[index].home) } else { Ok(()) }
+    }
+
+    /// A machine for a command on a VM: any, unless that runs.
+    pub fn machine_for(&mut self, index: usize) -> Result<usize> {
+        let vm = &self.vms[index];
+        let at = if vm.is_running { vm.home } else { self.random.usize(..2) };
+        if at != vm.home {
+            self.settle(index)?;
+        }
+        Ok(at)
+    }
+
+    /// Runs a command of lunfs, or else kills it.
+    pub fn run_or_kill(&mut self, at: usize, line: &str) -> Result<Option<Outcome>> {
+        let mut share = None;
+        if self.random.f64() < KILLS {
+            share = Some(self.random.f64());
+        }
+        self.site.run_or_kill(at, line, share)
+    }
+
+    /// Runs a command of lunfs that must succeed. One that is killed is repeated on the machine
+    /// `again`, and may then fail with the message `if_done`. Returns the machine that has done it.
+    pub fn order(&mut self, [at, again]: [usize; 2], line: &str, if_done: &str) -> Result<usize> {
+        if let Some(outcome) = self.run_or_kill(at, line)? {
+            ensure!(outcome.is_ok, "a proper command has failed: {line}");
+            return Ok(at);
+        }
+        let outcome = self.site.attempt(again, line)?;
+        let was_done =
+            !if_done.is_empty() && if_done.split('|').any(|it| outcome.said.contains(it));
+        ensure!(outcome.is_ok || was_done, "a killed command cannot be repeated: {line}");
+        Ok(if outcome.is_ok { again } else { at })
+    }
+
+    /// Runs `lunfs vm add`, after which a machine has the current definition of a VM.
+    pub fn add(&mut self, index: usize, at: usize) -> Result<()> {
+        let is_fast = self.site.has_libvirt() && self.random.bool();
+        let attachment = if is_fast { "vhost-user-blk" } else { "file" };
+        let line = format!("lunfs vm add {} --attachment {attachment}", self.vms[index].name);
+        self.order([at, at], &line, "")?;
+        self.arrive(index, at)
+    }
+
+    /// Notes that a machine has the current definition of a VM, and verifies that.
+    pub fn arrive(&mut self, index: usize, at: usize) -> Result<()> {
+        let vm = &mut self.vms[index];
+        vm.is_edited &= vm.home == at;
+        vm.home = at;
+        vm.is_defined = true;
+        self.observe(index, "--inactive")
+    }
+
+    /// Compares a VM, as the libvirt of its home has it, with its image.
+    pub fn observe(&mut self, index: usize, flags: &str) -> Result<()> {
+        let vm = &mut self.vms[index];
+        let name = &vm.name;
+        let xml = self.site.must(vm.home, &format!("virsh dumpxml {flags} {name}"))?;
+        let uuid = between(&xml, "<uuid>", "<").context("it has no UUID")?;
+        if vm.uuid.is_empty() {
+            vm.uuid = uuid.into();
+        }
+        ensure!(vm.uuid == uuid, "{name} is another VM");
+        let note = between(&xml, "<description>", "<").and_then(|note| note.parse().ok());
+        ensure!(note == Some(vm.image.note), "{name} has the note {note:?}, not {}", vm.image.note);
+        let found = files_of(&xml);
+        ensure!(found.keys().eq(vm.image.files.keys()), "{name} has {found:?}, not {:?}", vm.image);
+        for (file, path) in vm.image.files.values_mut().zip(found.into_values()) {
+            let on_mount = ["/run/lunfs-disks", "/run/lunfs-vhost"].map(|it| path.strip_prefix(it));
+            file.path = on_mount.into_iter().flatten().next().unwrap_or(&path).into();
+        }
+        self.verify_files()
+    }
+
+    /// Changes the definition that a machine has under a name.
+    pub fn redefine(&self, at: usize, name: &str, edit: impl Fn(&str) -> String) -> Result<()> {
+        let old = self.site.must(at, &format!("virsh dumpxml --inactive {name}"))?;
+        fs::write(self.site.world.path("domain.xml"), edit(&old))?;
+        self.site.must(at, "virsh define domain.xml").map(drop)
+    }
+
+    /// Writes new tags to all files of a VM.
+    pub fn write(&mut self, index: usize) -> Result<()> {
+        for key in Vec::from_iter(self.vms[index].image.files.keys().cloned()) {
+            let tag = self.number();
+            let vm = &mut self.vms[index];
+            let file = vm.image.files.get_mut(&key).expect("it was just listed");
+            self.site.write_tag(vm.home, &file.path, tag)?;
+            file.tag = tag;
+        }
+        Ok(())
+    }
+
+    /// No file of a VM has changed or gone.
+    pub fn verify_files(&self) -> Result<()> {
+        for vm in &self.vms {
+            for File { path, tag } in vm.image.files.values().chain(vm.detached.values()) {
+                let found = self.site.tag(vm.home, path).with_context(|| vm.name.clone())?;
+                ensure!(found == *tag, "{path} of {} has the tag {found}, not {tag}", vm.name);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A definition with another note.
+pub fn with_note(xml: &str, note: u64) -> String {
+    let old = between(xml, "<description>", "<").unwrap_or_default();
+    xml.replace(&format!("<description>{old}<"), &format!("<description>{note}<"))
+}
