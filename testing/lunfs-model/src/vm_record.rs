@@ -383,6 +383,6 @@ pub fn cases() -> Vec<Case> {
         broken("vm records without the hook", Rule::Refusal, COMPLETE),
         broken("vm records that store any copy", Rule::Descent, KEPT),
         broken("vm records that replace a conflict", Rule::Conflict, KEPT),
-        broken("vm records without revisions", Rule::Revision, COMPLETE),
+        broken("vm records without revisions", Rule::Revision, KEPT),
     ]
 }
