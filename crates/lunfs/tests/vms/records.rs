@@ -42,7 +42,7 @@ fn an_old_name_neither_starts_nor_deletes_a_vm_and_the_timer_renames_it() {
     machine.on_b(
         "refused 'web is called shop now' lunfs vm delete web --yes
         refused 'is called shop now' on web; rm -f on-web; init
-        lunfs backup create --all-vms 2>&1 | grep 'called shop now, so this definition is left out'
+        lunfs backup create --all-vms; lunfs backup list | grep shop
         lunfs publish-vms; [ ! -e $(xml web) ]; [ -e $(xml shop) ]",
     );
     // The way to rebuild a VM. The advice had been to delete the disk of the old one.
@@ -158,6 +158,7 @@ fn a_saved_memory_resumes_only_on_its_own_disks() {
         for attempt in 1 2; do
             hook restore; refused 'have changed since' hook prepare; hook release failed
         done
+        lunfs vm add vm --last-ran-here; hook restore; refused 'have changed since' hook prepare
         hook prepare; hook release destroyed");
 }
 
@@ -198,7 +199,8 @@ fn the_record_leaves_a_volume_with_the_last_disk() {
 fn a_host_that_may_be_of_the_last_release_gets_its_census_and_its_locks() {
     let machine = Machine::new("record-older");
     let _other = machine.0.fixture.mount("b");
-    machine.ok("domain vm a/d; lunfs vm add vm; grep -aq /a/d a/.lunfs/vms/a
+    machine.ok("domain vm a/d
+        until lunfs vm add vm; grep -aq /a/d a/.lunfs/vms/a; do sleep 0.1; done
         for lock in a/.lunfs/vms/.*.lock a/.lunfs/locks/.still-*; do
             [ -e $lock ]; never flock $lock timeout 2 lunfs vm snapshot create vm one
         done");
@@ -221,4 +223,62 @@ fn local_state_is_taken_only_where_the_vm_has_last_run() {
     machine.refused("init; lunfs backup create --domain vm", "only b, where it has last run");
     machine.on_b("lunfs vm add vm");
     machine.ok("lunfs vm snapshot create vm one");
+}
+
+/// The old copy of the other machine had got a new record, and the VM was refused.
+#[test_needs(fuse)]
+fn a_vm_that_leaves_the_volumes_takes_its_other_definitions_along() {
+    let (machine, _other) = two_machines("record-left");
+    machine.ok(
+        "cp orders local; sed -i \"s,/run/lunfs-disks$PWD/a/web/web-0.raw,$PWD/local,\" $(xml web)
+        lunfs publish-vms; lunfs publish-vms",
+    );
+    machine.on_b(
+        "lunfs publish-vms; grep $PWD/local $(xml web); grep web-0.raw b.lib/vms/.replaced/*",
+    );
+    machine.ok("on web; off web; lunfs vm list | never grep web");
+}
+
+/// As Terraform and virt-sysprep do.
+#[test_needs(fuse)]
+fn a_new_domain_gets_the_disk_of_an_undefined_one_and_an_appliance_borrows_it() {
+    let machine = Machine::new("record-anew");
+    machine.ok("domain vm a/d; on vm; off vm; rm $(xml vm); domain vm a/d; on vm; off vm
+        domain guestfs-1 a/d; on guestfs-1; lunfs publish-vms; off guestfs-1; rm $(xml guestfs-1)
+        lunfs disk list | grep ' vm '; on vm; off vm");
+}
+
+#[test_needs(fuse)]
+fn the_timer_repeats_an_autostart_that_an_outdated_definition_has_failed() {
+    let (machine, _other) = two_machines("record-autostart");
+    machine.on_b(ADD_DISK);
+    machine.ok("mkdir /etc/libvirt/qemu/autostart; ln -s $(xml web) /etc/libvirt/qemu/autostart
+        refused 'is outdated' on web; [ ! -e on-web ]; lunfs publish-vms; [ -e on-web ]; off web");
+}
+
+#[test_needs(fuse)]
+fn a_deleted_vm_that_is_defined_again_stays_until_its_disks_are_back() {
+    let (machine, _other) = two_machines("record-again");
+    machine.ok("cp $(xml web) web.xml; lunfs vm delete web --yes; sleep 0.1; cp web.xml $(xml web)
+        lunfs publish-vms; mkdir a/web; cp orders a/web/web-0.raw; lunfs vm list | grep '^web .* a '");
+}
+
+/// It would have had neither a freeze nor one instant.
+#[test_needs(fuse)]
+fn no_backup_is_made_of_a_vm_that_only_another_machine_has_and_runs() {
+    let machine = Machine::new("record-away");
+    let _other = machine.0.fixture.mount("b");
+    machine.on_b("domain far a/d; lunfs vm add far; init");
+    machine.refused(
+        "exec 3<>b/d; echo >&3; lunfs backup create --domain far 3>&-",
+        "does not run here",
+    );
+}
+
+#[test_needs(fuse)]
+fn a_volume_whose_records_cannot_be_used_keeps_no_vm_of_another_down() {
+    let machine = Machine::new("record-denied");
+    machine.ok("lunfs format --size 256M c.img");
+    let _c = Mount::new(&machine.0.fixture, "c.img", "c");
+    machine.ok("mkdir -p c/.lunfs; chown 4711 c/.lunfs; domain vm a/d; on vm; off vm");
 }

@@ -34,12 +34,16 @@ pub struct VmRecord {
     pub definition: String,
     /// When that was saved, or the VM deleted, since 1970.
     pub defined_ms: u64,
+    /// It is that of a transient domain, and so may lack passwords.
+    pub is_transient: bool,
     /// Whether the VM exists.
     pub phase: Phase,
     /// The host that runs it, or has run or added it last. Empty once that has undefined it.
     pub machine: String,
     /// It is known to have run there last.
     pub has_run: bool,
+    /// That has saved its memory, and resumes it at the next start.
+    pub is_saved: bool,
     /// It was started and not stopped, or HA is to keep it running.
     pub should_run: bool,
     /// Under HA: the identity of the volume that has its workload, whose definition this follows.
@@ -255,6 +259,7 @@ impl VmRecord {
         }
         self.definition = copy.definition.into();
         self.defined_ms = copy.saved_ms;
+        self.is_transient = false;
         self.vm = KnownVm { is_running: self.vm.is_running, ..copy.vm.clone() };
         self.phase = Phase::Ready;
         self.copies.insert(copy.host.into());
@@ -266,6 +271,7 @@ impl VmRecord {
         if self.machine != host {
             self.machine = host.into();
             self.has_run = false;
+            self.is_saved = false;
             self.vm.is_running = false;
         }
     }
@@ -274,6 +280,7 @@ impl VmRecord {
     pub fn note_running(&mut self, host: &str) {
         self.machine = host.into();
         self.has_run = true;
+        self.is_saved = false;
         self.vm.is_running = true;
         self.should_run |= !self.is_under_ha();
         self.arriving.take_if(|destination| destination == host);

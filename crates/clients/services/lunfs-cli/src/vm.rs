@@ -82,8 +82,8 @@ pub struct Add {
     /// Also put it under HA. If it is shut off, it stays so until `lunfs ha start`
     #[arg(long)]
     pub ha: bool,
-    /// Take the definition, the UEFI variables, the TPM and the saved memory of this machine for
-    /// the current ones, although its record says otherwise or does not know
+    /// Take the definition, the UEFI variables and the TPM of this machine for the current ones,
+    /// although its record says otherwise or does not know
     #[arg(long)]
     pub last_ran_here: bool,
     /// Take its disks from the other VMs that write them too, which then cannot start

@@ -98,7 +98,9 @@ fn sightings<'s>(reports: &'s [Report], survey: &'s Survey, is_fresh: bool) -> V
     }
     let here = (own.first().copied().unwrap_or_default(), (true, &survey.own));
     let mut recorded = Vec::new();
-    for (point, record) in survey.records.iter().filter(|(_, it)| it.phase == Phase::Ready) {
+    for (point, record) in
+        survey.records.iter().filter(|(_, it)| it.phase == Phase::Ready && is_on_volumes(&it.vm))
+    {
         let Some(report) = reports.iter().find(|report| report.point == *point) else { continue };
         let host = &*record.machine;
         recorded.push(Sighting {
@@ -110,15 +112,18 @@ fn sightings<'s>(reports: &'s [Report], survey: &'s Survey, is_fresh: bool) -> V
         });
     }
     let of_machine = |(host, (is_current, vms)): (&'s str, (bool, &'s Vec<KnownVm>))| {
-        let on_volumes = vms.iter().filter(|vm| {
-            !vm.attachments.is_empty() || vm.is_unreadable || !vm.missing_storages.is_empty()
-        });
+        let on_volumes = vms.iter().filter(|vm| is_on_volumes(vm));
         // A record stands for all copies that do not run.
         let counting = on_volumes.filter(|vm| vm.is_running || !has_record(survey, vm));
         counting.map(move |vm| Sighting { host, is_current, is_running: vm.is_running, vm })
     };
     recorded.extend([here].into_iter().chain(machines).flat_map(of_machine));
     recorded
+}
+
+/// Whether a VM has a disk on a volume, or may have.
+fn is_on_volumes(vm: &KnownVm) -> bool {
+    !vm.attachments.is_empty() || vm.is_unreadable || !vm.missing_storages.is_empty()
 }
 
 /// Whether a record stands for a VM. Proxmox VE lets several have one UUID.

@@ -291,6 +291,11 @@ impl Managed {
     pub fn ensure_stopped(&self) -> Result<()> {
         let name = &self.vm.name;
         self.ha.iter().try_for_each(|site| workloads::ensure_not_due(site, name))?;
+        if let Some(entry) = self.entry.as_ref().filter(|it| it.record.is_saved && it.is_of_peer())
+        {
+            let machine = &entry.record.machine;
+            refuse!(Busy, "{machine} has saved the memory of {name}: start it there first");
+        }
         let Some(copy) = self.copy()? else { return Ok(()) };
         require!(
             Libvirt.is_off(&copy.name).with_context(|| format!("nothing was done to {name}"))?,
@@ -327,6 +332,17 @@ impl Managed {
             }
         }
         Ok(())
+    }
+
+    /// Fails if it runs on another machine, unless a snapshot from this one is as good as a power
+    /// loss there, and this one has a definition of it.
+    pub fn ensure_whole_snapshot(&self, has_one_volume: bool) -> Result<()> {
+        let Some(entry) = &self.entry else { return Ok(()) };
+        let is_drive = |path: &String| self.files().any(|file| file.path() == Some(path));
+        if has_one_volume && entry.record.vm.disks.iter().all(is_drive) && self.copy()?.is_some() {
+            return Ok(());
+        }
+        self.ensure_not_elsewhere()
     }
 
     /// The other machine on which it is known to have run last, if its UEFI variables or its TPM

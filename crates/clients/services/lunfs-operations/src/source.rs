@@ -105,6 +105,9 @@ impl Source {
             "its drives have just changed; repeat the command"
         );
         managed.ensure_state_is_here()?;
+        managed.ensure_whole_snapshot(
+            disks.iter().all(|it| it.mount.device == disks[0].mount.device),
+        )?;
         Source::snapshot_held(&managed, disks, name)
     }
 

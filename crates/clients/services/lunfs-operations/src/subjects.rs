@@ -16,11 +16,13 @@ use lunfs_disks::list;
 use lunfs_mover::points;
 use lunfs_paths::resolve::{self, Directory, Target};
 use lunfs_paths::series;
+use lunfs_rules::vm_record::Standing;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
-use lunfs_vm::libvirt::{self, Libvirt};
+use lunfs_vm::libvirt::{self, Domain, Libvirt};
 use lunfs_vm::proxmox::config::Config;
 use lunfs_vm::proxmox::{self, Proxmox};
+use lunfs_vm::records::{Registry, copies};
 use lunfs_vm::{File, Hypervisor as _, Role};
 
 use crate::managed::{Access, Gone, Managed};
@@ -103,6 +105,17 @@ fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
     Ok(Some(files))
 }
 
+/// The names that the VMs of these domains have now, which other machines may have changed.
+fn current_names(domains: Vec<String>) -> Result<Vec<String>> {
+    let registry = Registry::open()?;
+    let current = |name: String| match copies::store(&registry, &Domain::named(&name)) {
+        Ok(Some((entry, Standing::Outdated))) => entry.record.vm.name,
+        // The work on that VM reports an error.
+        _ => name,
+    };
+    Ok(domains.into_iter().map(current).collect())
+}
+
 /// Why a VM with these drives is not this machine's to work on, if so.
 fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<String>> {
     let mut is_standby = true;
@@ -127,7 +140,9 @@ fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<St
         Some(machine) => Some(format!("{machine} has sent it last; --domain sends it from here")),
         None => None,
     };
-    let is_in_doubt = why.is_some() && proxmox::vmid_in(name).is_none() && Libvirt.is_off(name)?;
+    let is_in_doubt = why.is_some()
+        && proxmox::vmid_in(name).is_none()
+        && !Libvirt.list(true)?.iter().any(|running| running == name);
     Ok(why.filter(|_| is_in_doubt))
 }
 
@@ -205,7 +220,7 @@ impl Subjects {
         let is_listing = selection.running_domains || selection.all_vms;
         let is_node = proxmox::is_node();
         if is_listing && (!is_node || libvirt::has_run()) {
-            let listed = Libvirt.list(!selection.all_vms);
+            let listed = Libvirt.list(!selection.all_vms).and_then(current_names);
             let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
             self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
         }

@@ -50,6 +50,11 @@ fn using(files: &[File], sockets: &[String]) -> KnownVm {
     }
 }
 
+/// Whether a domain is the appliance of libguestfs, which borrows the disks of a stopped VM.
+pub(crate) fn is_appliance(vm: &KnownVm) -> bool {
+    vm.name.starts_with("guestfs-")
+}
+
 /// A domain with this XML.
 pub fn of_xml(text: &str) -> Result<KnownVm> {
     let xml = Xml::parse(text)?;

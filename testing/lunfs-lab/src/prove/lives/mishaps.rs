@@ -87,6 +87,7 @@ pub fn save(lives: &mut Lives<'_>) -> Result<bool> {
         return lives.site.must(home, &format!("virsh start {name}")).map(|_| true);
     }
     lives.vms[index].is_running = false;
+    lives.vms[index].is_edited = true;
     lives.write(index)?;
     lives.site.must_not(home, &format!("virsh start {name}"))?;
     lives.site.must(home, &format!("virsh managedsave-remove {name}")).map(|_| true)

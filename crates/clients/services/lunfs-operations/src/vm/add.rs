@@ -81,7 +81,6 @@ fn store(managed: &Managed, last_ran_here: bool) -> Result<()> {
         record.move_to(&volume.host);
         if last_ran_here {
             record.has_run = true;
-            record.saved.clear();
             if managed.ha.is_none() {
                 record.ha_volume = None;
             }

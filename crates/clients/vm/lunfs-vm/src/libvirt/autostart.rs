@@ -49,6 +49,15 @@ pub fn start(volume: &LateVolume, is_managed: fn(&str) -> Result<bool>, failures
     }
 }
 
+/// Starts a domain whose start was refused, if libvirt starts it at boot.
+pub(crate) fn repeat(domain: &Domain) -> Result<()> {
+    let name = &domain.name;
+    if names_in(AUTOSTART_DOMAINS, ".xml")?.contains(name) || resumed()?.contains(name) {
+        domain.run("start", &[], "")?;
+    }
+    Ok(())
+}
+
 fn start_pool(volume: &LateVolume, pool: &str) -> Result<()> {
     let PoolKind::Directory(dir) = pools::kind(pool)? else { return Ok(()) };
     if !volume.completes(&format!("the pool {pool}"), || Ok(vec![dir.into()]))? {

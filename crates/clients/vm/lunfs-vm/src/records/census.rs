@@ -45,7 +45,8 @@ pub(crate) fn without_records(own: &[KnownVm], entries: &[Entry]) -> Vec<KnownVm
         let record = &entry.record;
         // Proxmox VE lets several VMs have one UUID.
         let is_other = record.definition.is_empty() && record.vm.name != vm.name;
-        let is_revived = record.phase == Phase::Deleted && vm.is_running;
+        let is_left_over = record.copies.contains(&entry.volume.host) && !vm.is_running;
+        let is_revived = record.phase == Phase::Deleted && !is_left_over;
         let is_in_conflict = record.conflicts.contains(&entry.volume.host);
         record.vm.uuid == vm.uuid && !is_other && !is_revived && !is_in_conflict
     };

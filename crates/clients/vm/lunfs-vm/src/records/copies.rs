@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Error, Result};
-use lunfs_client::failure::{ErrorKind, failure_of, if_found};
+use lunfs_client::failure::{ErrorKind, failure_of, if_found, require};
 use lunfs_client::local_files::{names_in, read_note};
 use lunfs_client::records;
 use lunfs_rules::advice;
@@ -18,14 +18,16 @@ use lunfs_rules::vm_record::{LocalCopy, Origin, Phase, Standing, VmRecord};
 use lunfs_sys::now_ms;
 use lunfs_sys::replace::Outlives;
 
-use super::owners;
 use super::registry::{Entry, Registry};
+use super::{notes, owners};
 use crate::attach::attachment::lock_named;
 use crate::libvirt::{self, Domain, Xml};
 use crate::summary;
 
 /// A file for the UUID of each copy, with its [`Origin`].
 const ORIGINS: &str = "/var/lib/lunfs/vms";
+/// For each UUID, the copy that the stored definition has replaced last.
+const REPLACED: &str = "/var/lib/lunfs/vms/.replaced";
 
 /// A record, and the standing of this machine's copy.
 pub type Compared = Option<(Entry, Standing)>;
@@ -41,6 +43,12 @@ pub(super) enum Moment<'x> {
     Started(&'x str),
     /// Its guest has just ended here.
     Ended,
+}
+
+/// Only root may read these directories, but all the one above.
+fn create_directory(path: &str) -> std::io::Result<()> {
+    fs::create_dir_all(Path::new(ORIGINS).with_file_name(""))?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 fn origin_file(uuid: &str) -> Result<PathBuf> {
@@ -64,15 +72,8 @@ pub fn note(uuid: &str, new: Option<&Origin>) -> Result<()> {
         _ if origin(uuid)?.as_ref() == new => return Ok(()),
         Some(new) => {
             let text = serde_json::to_vec(new)?;
-            // Others read files in the directory above.
-            fs::create_dir_all(Path::new(ORIGINS).with_file_name(""))?;
             let write = |()| lunfs_sys::replace::replace(&path, &text, Outlives::Boot);
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(ORIGINS)
-                .and_then(write)
-                .map(drop)
+            create_directory(ORIGINS).and_then(write).map(drop)
         }
         None => if_found(fs::remove_file(&path)).map(drop),
     };
@@ -123,11 +124,18 @@ struct Seen<'x> {
     live: Option<String>,
     /// It has a process whose guest runs elsewhere, or may never run.
     is_in_transit: bool,
+    has_managed_save: bool,
 }
 
 impl Seen<'_> {
     fn of<'x>(domain: &Domain, moment: Moment<'x>) -> Result<Seen<'x>> {
-        let mut seen = Seen { moment, config: domain.config()?, live: None, is_in_transit: false };
+        let mut seen = Seen {
+            moment,
+            config: domain.config()?,
+            live: None,
+            is_in_transit: false,
+            has_managed_save: domain.has_managed_save()?,
+        };
         match moment {
             Moment::Started(live) => seen.live = Some(live.into()),
             Moment::Ended => {}
@@ -144,14 +152,14 @@ impl Seen<'_> {
         let host = &entry.volume.host;
         let copy = &LocalCopy { host, ..*copy };
         let record = &mut entry.record;
-        // A transient domain has its definition from its start, unless it has one elsewhere.
+        // A transient domain has its definition from its start, unless it has a better one.
         let is_only_definition = self.config.is_none()
             && matches!(self.moment, Moment::Started(_))
-            && record.copies.iter().all(|other| other == host)
-            && !record.is_under_ha();
+            && (record.is_transient || !record.is_live());
         let standing = match &self.config {
             _ if self.moment == Moment::Taken || is_only_definition => {
                 record.define(copy);
+                record.is_transient = self.config.is_none();
                 Standing::Current
             }
             Some(_) => record.merge(copy, is_machine_up),
@@ -166,6 +174,7 @@ impl Seen<'_> {
         }
         if record.machine == *host && !self.is_in_transit && self.moment != Moment::Ended {
             summarise(record, self.live.as_deref())?;
+            record.is_saved = self.has_managed_save && self.live.is_none();
         }
         Ok(standing)
     }
@@ -188,6 +197,9 @@ pub(super) fn store_at(
         (None, None) => return Ok(None),
     };
     let vm = summary::of_xml(definition)?;
+    if summary::is_appliance(&vm) {
+        return Ok(None);
+    }
     let old = registry.find(uuid)?;
     // Proxmox VE has a VM with its UUID.
     if old
@@ -209,10 +221,18 @@ pub(super) fn store_at(
         has_run: seen.live.is_some() || moment == Moment::Ended,
         is_complete: home.is_some() && (moment == Moment::Taken || owners::is_complete(&vm)?),
     };
+    let is_older =
+        |old: &Entry| old.record.phase == Phase::Deleted && old.record.defined_ms < copy.saved_ms;
+    if old.as_ref().is_some_and(is_older) && !copy.is_complete {
+        // A user has defined it again, and its disks are yet to come, or are elsewhere.
+        let forget = |Entry { volume, record }: &mut Entry| Ok(record.copies.remove(&volume.host));
+        return registry.update(uuid, forget).map(|_| None);
+    }
     let write = || {
         if let (Some(home), None, true) = (home, &old, copy.is_complete) {
             let mut record = VmRecord::default();
             record.define(&copy);
+            record.is_transient = seen.config.is_none();
             registry.create(home, record)?;
         }
         registry.update(uuid, |entry| seen.apply(entry, &copy))
@@ -320,7 +340,18 @@ pub(crate) fn replace(
 /// Gives this machine's libvirt the stored definition.
 pub fn fetch(registry: &Registry, Entry { volume, record }: &Entry) -> Result<Compared> {
     let domain = Domain { name: record.vm.name.clone(), uuid: record.vm.uuid.clone() };
+    require!(
+        !record.is_transient,
+        Unsupported,
+        "it was transient, so its record lacks its passwords: define it from your own XML"
+    );
+    if let Some(old) = Domain::with_uuid(&domain.uuid)?.map_or(Ok(None), |old| old.config())? {
+        let path = Path::new(REPLACED).join(&domain.uuid).with_extension("xml");
+        create_directory(REPLACED).and_then(|()| fs::write(path, old)).context(REPLACED)?;
+    }
     replace(registry, &domain, || libvirt::define(&record.definition))?;
+    // The timer must not start it after a later change.
+    notes::take(notes::REFUSED, &domain.uuid)?;
     let alone = lock(&domain.uuid)?;
     let config = domain.config()?.context("libvirt has not kept its definition")?;
     note(&domain.uuid, Some(&record.origin_of(&volume.host, &config)))?;
@@ -332,8 +363,9 @@ pub fn fetch(registry: &Registry, Entry { volume, record }: &Entry) -> Result<Co
 pub fn conflict(name: &str) -> String {
     format!(
         "the definition of {name} on this machine does not descend from the stored one, and each \
-         may have changes that the other lacks. To keep the stored one, run `{undefine}`. To keep \
-         this one, run {add}",
+         may have changes that the other lacks. {info} shows the disks of that. To keep it, run \
+         `{undefine}`. To keep this one, run {add}",
+        info = advice!("lunfs vm info {}", name),
         undefine = Domain::undefine_command(name),
         add = advice!("lunfs vm add --last-ran-here {}", name)
     )

@@ -2,12 +2,11 @@
 //!
 //! Invariant: a domain that has nothing to do with the volumes waits for none of them.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, Result};
-use lunfs_client::failure::{if_found, refuse, require};
+use anyhow::Result;
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::records;
 use lunfs_client::terminal::out::errln;
 use lunfs_rules::advice;
@@ -16,14 +15,13 @@ use lunfs_rules::vm_record::{Phase, Standing};
 
 use super::census::Everyone;
 use super::copies::{self, Moment};
-use super::owners;
+use super::notes::{self, REFUSED, RESTORING};
 use super::registry::{Entry, Registry};
+use super::{owners, upkeep};
 use crate::attach::backing::is_on_volume;
 use crate::libvirt::Domain;
 use crate::summary;
 
-/// A file for the UUID of each domain whose next start resumes a saved memory.
-const RESTORING: &str = "/run/lunfs/restoring";
 /// The reason of a release before libvirt 10.5.
 const UNKNOWN: &str = "-";
 
@@ -49,6 +47,7 @@ impl<'x> Subject<'x> {
     pub fn of(xml: &'x str) -> Result<Option<Subject<'x>>> {
         let vm = summary::of_xml(xml)?;
         if records::name(&vm.uuid).is_err()
+            || summary::is_appliance(&vm)
             || !vm.disks.iter().any(|path| is_on_volume(path))
                 && copies::origin(&vm.uuid)?.is_none()
         {
@@ -58,15 +57,10 @@ impl<'x> Subject<'x> {
         Ok(Some(Subject { registry: Registry::open()?, domain, xml, vm }))
     }
 
-    fn restoring(&self) -> PathBuf {
-        Path::new(RESTORING).join(&self.vm.uuid)
-    }
-
     /// Notes that its start resumes a saved memory. Only that start may be refused: after a failure
     /// here, libvirt 11.3 deletes the memory and reports success.
     pub fn expect_restore(&self) -> Result<()> {
-        let written = fs::create_dir_all(RESTORING).and_then(|()| fs::write(self.restoring(), ""));
-        written.with_context(|| format!("cannot write to {RESTORING}"))
+        notes::leave(RESTORING, &self.vm.uuid)
     }
 
     /// Notes that it migrates to this machine.
@@ -76,7 +70,8 @@ impl<'x> Subject<'x> {
 
     /// Fails if it must not start. HA has judged the definition of a workload.
     pub fn admit(&self, is_workload: bool) -> Result<()> {
-        let is_restore = if_found(fs::remove_file(self.restoring()))?.is_some();
+        notes::take(REFUSED, &self.vm.uuid)?;
+        let is_restore = notes::take(RESTORING, &self.vm.uuid)?;
         if !is_workload {
             self.ensure_volumes_answer()?;
             let compared = copies::store(&self.registry, &self.domain)?;
@@ -115,14 +110,25 @@ impl<'x> Subject<'x> {
             Standing::Outdated if name != stored => {
                 refuse!(Invalid, "{name} is called {stored} now; {add} renames it here")
             }
-            Standing::Outdated => refuse!(
-                Invalid,
-                "the definition of {name} on this machine is outdated, and may lack disks. The \
-                 stored one replaces it within a minute, or at once with {add}"
-            ),
+            Standing::Outdated => {
+                warn(notes::leave(REFUSED, &self.vm.uuid));
+                refuse!(
+                    Invalid,
+                    "the definition of {name} on this machine is outdated, and may lack disks. The \
+                     stored one replaces it within a minute, or at once with {add}"
+                )
+            }
             Standing::Conflict => refuse!(Invalid, "{}", copies::conflict(name)),
             _ => {}
         }
+        let is_transient = self.domain.config()?.is_none();
+        require!(
+            !is_transient
+                || entry.record.copies.is_empty()
+                || self.vm.disks.is_superset(&entry.record.vm.disks),
+            Invalid,
+            "this XML lacks disks of {stored}; {add} defines it as it is stored"
+        );
         require!(
             !entry.record.is_under_ha(),
             Invalid,
@@ -148,17 +154,20 @@ impl<'x> Subject<'x> {
         let now = self.stamp()?;
         // A file of `virsh save` may come from any machine.
         let fits = match self.domain.has_managed_save()? {
-            true => record.saved.get(&volume.host).is_none_or(|then| *then == now),
+            true => match record.saved.get(&volume.host) {
+                Some(then) => *then == now,
+                // 0.7.0 has saved it.
+                None => !record.has_run || record.machine == volume.host,
+            },
             false => record.saved.is_empty() || record.saved.values().any(|then| *then == now),
         };
         require!(
             fits,
             Invalid,
             "the disks of {name} have changed since its memory was saved, so its guest would \
-             corrupt them. Boot it instead: {discard}. If the disks are as they were, run {add}",
+             corrupt them. Boot it instead: {discard}",
             name = self.domain.name,
-            discard = self.domain.how_to_discard_save(),
-            add = advice!("lunfs vm add --last-ran-here {}", self.domain.name)
+            discard = self.domain.how_to_discard_save()
         );
         Ok(())
     }
@@ -180,8 +189,8 @@ impl<'x> Subject<'x> {
             }
         }
         if !contested.is_empty() {
-            // Another domain of this machine may just have given one up.
-            drop(copies::store_all(&self.registry));
+            // Another domain of this machine may just have given one up, or have been undefined.
+            drop(upkeep::publish(&self.registry));
             owners::ensure_free(&Everyone::read(&self.registry)?, &self.vm, &contested)?;
         }
         warn(files.iter().try_for_each(|real| owners::set(real, &self.vm.uuid)));
@@ -207,7 +216,7 @@ impl<'x> Subject<'x> {
             _ => entry.is_own() || has_arrived,
         };
         if has_run {
-            copies::store_at(&self.registry, &self.domain, Moment::Ended)?;
+            warn(copies::store_at(&self.registry, &self.domain, Moment::Ended));
         }
         let mut stamp = None;
         if reason == "saved" || reason == UNKNOWN && has_run {
@@ -228,6 +237,7 @@ impl<'x> Subject<'x> {
                     record.should_run &= !has_run || record.is_under_ha();
                     // Its destination is of 0.7.0.
                     record.has_run &= reason != "migrated";
+                    record.is_saved |= reason == "saved";
                     copies::summarise(record, None)?;
                 }
             }

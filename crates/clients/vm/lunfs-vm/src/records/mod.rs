@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `registry` | finds, changes and moves records |
 //! | [`census`] | the VMs without a record, and what hosts of 0.7.0 read and lock |
-//! | `lock` | the one lock of a VM |
+//! | `lock`, `notes` | the one lock of a VM; what the hook leaves for later |
 //! | [`owners`] | the VM that a file names |
 //! | [`copies`] | keeps this machine's libvirt and the records in step |
 //! | [`hook`] | what libvirt's hook refuses and notes |
@@ -14,6 +14,7 @@ pub mod census;
 pub mod copies;
 pub mod hook;
 mod lock;
+mod notes;
 pub mod owners;
 mod registry;
 pub mod upkeep;

@@ -65,6 +65,8 @@ impl Volume {
         let lease = control::poll(mount, request::Lease { holds: None }, LEASE_TIMEOUT)?;
         let has_lease = !lease.is_fenced && lease.left_ms > 0;
         require!(has_lease || mount.is_read_only(), Failed, "it has no lease");
+        // A directory that cannot be used must not keep the VMs of other volumes down.
+        Records::<VmRecord>::find(mount)?;
         let alive = lease.mounts.into_iter().filter(|peer| peer.is_alive);
         Ok(Volume {
             mount: mount.clone(),

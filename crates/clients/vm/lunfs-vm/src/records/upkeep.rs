@@ -20,7 +20,7 @@ use lunfs_sys::now_ms;
 use super::census::Everyone;
 use super::lock::Lock;
 use super::registry::{Entry, Registry};
-use super::{copies, owners};
+use super::{copies, notes, owners};
 use crate::attach::backing::is_on_volume;
 use crate::libvirt::{self, Domain};
 use crate::{proxmox, summary};
@@ -162,12 +162,15 @@ fn forget(registry: &Registry, uuid: &str) -> Result<()> {
 /// Makes the files of this machine's VMs name them. A running VM has its files, whoever else does.
 fn claim_files(registry: &Registry, own: &[KnownVm]) -> Result<()> {
     let everyone = Everyone::read(registry)?;
-    let running = own.iter().filter(|vm| vm.is_running);
+    let running = own.iter().filter(|vm| vm.is_running && !summary::is_appliance(vm));
     let mut results = Vec::from_iter(running.map(owners::take_disks_in_use));
     let is_own = |entry: &&Entry| entry.is_own() && entry.record.phase == Phase::Ready;
     let recorded = everyone.entries.iter().filter(is_own).map(|entry| &entry.record.vm);
     // Those without a record get one when their disks name no other VM.
-    let others = everyone.own.iter().filter(|vm| everyone.record(&vm.uuid).is_none());
+    let others = everyone
+        .own
+        .iter()
+        .filter(|vm| everyone.record(&vm.uuid).is_none() && !summary::is_appliance(vm));
     for vm in recorded.chain(others) {
         let claimed = owners::unclaimed(vm).and_then(|mut files| {
             if everyone.record(&vm.uuid).is_none() {
@@ -259,10 +262,15 @@ pub fn follow_moves(registry: &Registry, for_all: bool) -> Vec<Error> {
                 return Ok(());
             }
         }
+        let mut hosts = entry.record.copies.union(&entry.record.conflicts);
+        let has_one_copy = hosts.all(|host| *host == entry.volume.host);
         match registry.home_for(disks)? {
             Some(home) => if_idle(registry, entry, |now| registry.rehome(now, home)),
-            // It has left the volumes.
-            None if entry.is_own() && !disks.iter().any(|path| is_on_volume(path)) => {
+            // It has left the volumes. An old copy on another machine would get a new record.
+            None if has_one_copy
+                && entry.is_own()
+                && !disks.iter().any(|path| is_on_volume(path)) =>
+            {
                 registry.remove(entry)
             }
             None => Ok(()),
@@ -282,12 +290,19 @@ pub fn refresh_copies(registry: &Registry) -> Vec<Error> {
                 _ => false,
             })
         };
-        let Some((entry, _)) = is_due(copies::store(registry, &domain)?) else { return Ok(()) };
+        let Some((entry, _)) = is_due(copies::store(registry, &domain)?) else {
+            return anyhow::Ok(());
+        };
+        let was_refused = notes::take(notes::REFUSED, &domain.uuid)?;
         if_idle(registry, &entry, |_| match is_due(copies::store(registry, &domain)?) {
             Some((_, Standing::Deleted)) => domain.undefine(true),
             Some((entry, _)) => copies::fetch(registry, &entry).map(drop),
             None => Ok(()),
-        })
+        })?;
+        if was_refused && entry.record.phase == Phase::Ready && !entry.record.vm.is_running {
+            libvirt::autostart::repeat(&Domain::named(&entry.record.vm.name))?;
+        }
+        Ok(())
     };
     let refresh = |name: String| refresh(&name).context(name).err();
     match libvirt::defined() {
