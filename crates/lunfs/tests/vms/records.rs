@@ -260,7 +260,8 @@ fn the_timer_repeats_an_autostart_that_an_outdated_definition_has_failed() {
 fn a_deleted_vm_that_is_defined_again_stays_until_its_disks_are_back() {
     let (machine, _other) = two_machines("record-again");
     machine.ok("cp $(xml web) web.xml; lunfs vm delete web --yes; sleep 0.1; cp web.xml $(xml web)
-        lunfs publish-vms; mkdir a/web; cp orders a/web/web-0.raw; lunfs vm list | grep '^web .* a '");
+        lunfs publish-vms; mkdir a/web; cp orders a/web/web-0.raw
+        lunfs vm list | grep '^web .* a '");
 }
 
 /// It would have had neither a freeze nor one instant.

@@ -172,8 +172,7 @@ fn ensure_not_renamed(Domain { name, uuid }: &Domain) -> Result<()> {
     require!(
         site.read::<Definition>(&old).is_ok_and(|stored| stored.uuid() != *uuid),
         Invalid,
-        "{name} is under HA as {old}, and this definition may have old disks; run {start}. \
-         docs/ha.md says how to rename a workload",
+        "{name} is under HA as {old}, and this definition may have old disks; run {start}",
         start = advice!("lunfs ha start {}", old)
     );
     Ok(())

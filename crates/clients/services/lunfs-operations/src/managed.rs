@@ -142,7 +142,11 @@ fn find_current(registry: &Registry, word: &str) -> Result<Option<Found>> {
 /// A domain of this machine that has no record.
 fn describe_local(name: &str) -> Result<Vm> {
     Libvirt.describe(name).or_else(|error| match Libvirt.claim_on(name) {
-        Ok(Claim::Free) => refuse!(NotFound, "there is no VM {name}; `lunfs vm list` shows all"),
+        Ok(Claim::Free) => refuse!(
+            NotFound,
+            "there is no VM {name} on this machine or in the records; `lunfs vm list` shows which \
+             machine has each"
+        ),
         _ => Err(error),
     })
 }

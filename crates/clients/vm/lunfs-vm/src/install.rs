@@ -23,12 +23,21 @@ pub enum Identity {
 
 /// Fails if a VM of any machine has the name or the UUID of a new domain.
 pub fn ensure_unknown(registry: &Registry, new: &Domain) -> Result<()> {
+    ensure_no_namesake(registry, new, &new.uuid)
+}
+
+/// Fails if a VM of any machine has the name that a domain is to get.
+pub fn ensure_name_is_free(registry: &Registry, renamed: &Domain) -> Result<()> {
+    ensure_no_namesake(registry, renamed, "")
+}
+
+fn ensure_no_namesake(registry: &Registry, new: &Domain, uuid: &str) -> Result<()> {
     // What these fail to do shows in the check below.
     drop(upkeep::discard_unfinished(registry));
     drop(upkeep::publish(registry));
     copies::make_room(registry, new)?;
     let everyone = Everyone::read(registry)?;
-    let Some(other) = everyone.namesake(&new.name, &new.uuid) else { return Ok(()) };
+    let Some(other) = everyone.namesake(&new.name, uuid) else { return Ok(()) };
     let info = advice!("lunfs vm info {}", other.name);
     refuse!(Exists, "there is a VM {} already; see {info}", other.name)
 }

@@ -36,7 +36,7 @@ pub mod translate;
 mod users;
 mod vm;
 
-pub use self::install::{Identity, ensure_unknown, install, reserve};
+pub use self::install::{Identity, ensure_name_is_free, ensure_unknown, install, reserve};
 pub use self::manager::{Claim, Hypervisor, LOCK_TIMEOUT, NewVm, Pause, Preferred};
 pub use self::managers::{manager_of, setup_for};
 pub use self::users::Users;

@@ -37,9 +37,15 @@ pub fn run(Rename { vm, name }: &Rename, json: bool) -> Result<()> {
     let check = || {
         super::ensure_valid_name(name)?;
         managed.entry.as_ref().context("it has no disk on a volume, or lacks one")?;
-        managed.ensure_stopped()?;
+        // libvirt cannot rename a domain with a saved memory, so that may get its name back.
+        if managed.copy()?.is_none_or(|copy| copy.name != *name || copy.is_running()) {
+            managed.ensure_stopped()?;
+        }
         managed.ensure_not_elsewhere()?;
-        lunfs_vm::ensure_unknown(registry, &Domain { name: name.clone(), uuid: String::new() })
+        lunfs_vm::ensure_name_is_free(
+            registry,
+            &Domain { name: name.clone(), uuid: managed.uuid().into() },
+        )
     };
     if old != *name {
         check().with_context(|| format!("{old} was not renamed"))?;

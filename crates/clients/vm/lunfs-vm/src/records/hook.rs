@@ -107,6 +107,11 @@ impl<'x> Subject<'x> {
                 "{}, and its paths may belong to other VMs",
                 copies::why_gone(name, &entry.record)
             ),
+            Standing::Outdated if name != stored && self.domain.has_managed_save()? => refuse!(
+                Invalid,
+                "{name} is called {stored} now, and resumes its memory only after {back}",
+                back = advice!("lunfs vm rename {} {}", stored, name)
+            ),
             Standing::Outdated if name != stored => {
                 refuse!(Invalid, "{name} is called {stored} now; {add} renames it here")
             }
