@@ -188,7 +188,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 }
 
 fn resize(Resize { disk, size, shrink, ignore_vm, json }: &Resize) -> Result<ExitCode> {
-    let admit_shrinking = || if *ignore_vm { Ok(()) } else { ensure_unused(disk) };
+    let admit_shrinking = || if *ignore_vm { Ok(()) } else { ensure_unused(&resolve::real(disk)?) };
     let Sizes { old, new } = resize::resize(disk, *size, *shrink, admit_shrinking)?;
     if *json {
         out::json(Resized { path: location::absolute(disk), size: new, previous_size: old });

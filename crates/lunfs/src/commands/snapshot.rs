@@ -196,7 +196,7 @@ fn roll_back(options: &Named) -> Result<ExitCode> {
     let Named { snapshot: SnapshotAt(disk, name), ignore_vm, json } = options;
     let Resolved { mount, inside: path } = resolve::file_to_change(disk)?;
     if !ignore_vm {
-        lunfs_operations::upkeep::ensure_unused(disk)?;
+        lunfs_operations::upkeep::ensure_unused(&resolve::real(disk)?)?;
     }
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
     if *json {

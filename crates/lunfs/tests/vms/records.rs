@@ -200,7 +200,7 @@ fn a_host_that_may_be_of_the_last_release_gets_its_census_and_its_locks() {
     let machine = Machine::new("record-older");
     let _other = machine.0.fixture.mount("b");
     machine.ok("domain vm a/d
-        until lunfs vm add vm; grep -aq /a/d a/.lunfs/vms/a; do sleep 0.1; done
+        until lunfs vm add vm; grep -aq /a/d a/.lunfs/vms/a; do sleep 0.1; done; lunfs vm add vm
         for lock in a/.lunfs/vms/.*.lock a/.lunfs/locks/.still-*; do
             [ -e $lock ]; never flock $lock timeout 2 lunfs vm snapshot create vm one
         done");

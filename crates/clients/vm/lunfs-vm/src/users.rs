@@ -48,6 +48,11 @@ impl Users {
 
     /// The name of a VM that uses a file.
     pub fn user_of(&self, path: &Path) -> Result<Option<&str>> {
-        Ok(identity(path)?.and_then(|identity| self.0.get(&identity)).map(String::as_str))
+        Ok(identity(path)?.and_then(|(device, inode)| self.user_of_inode(device, inode)))
+    }
+
+    /// The same for a file that has been looked up.
+    pub(crate) fn user_of_inode(&self, device: u64, inode: u64) -> Option<&str> {
+        self.0.get(&(device, inode)).map(String::as_str)
     }
 }

@@ -9,6 +9,7 @@ use lunfs_client::location::{self, shown};
 use lunfs_client::terminal::out::{self, outln};
 use lunfs_disks::delete::{self, Deletion};
 use lunfs_operations::upkeep::ensure_unused;
+use lunfs_paths::resolve;
 
 /// Arguments of `disk delete`.
 #[derive(Args)]
@@ -34,7 +35,7 @@ pub struct Delete {
 pub fn delete(options: &Delete) -> Result<ExitCode> {
     let Delete { disk, if_no_snapshots, force, ignore_vm, json } = options;
     if !force && !ignore_vm {
-        ensure_unused(disk)?;
+        ensure_unused(&resolve::entry_to_delete(disk)?)?;
     }
     let deletion = Deletion { if_no_snapshots: *if_no_snapshots, is_forced: *force };
     let mut reply = delete::disk(disk, deletion)?;

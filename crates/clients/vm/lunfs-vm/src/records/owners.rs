@@ -14,7 +14,7 @@ use lunfs_rules::advice;
 use lunfs_rules::census::KnownVm;
 use lunfs_rules::vm_record::Phase;
 use lunfs_sys::text::encode;
-use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
+use rustix::fs::{XattrFlags, getxattr, lremovexattr, lsetxattr};
 use rustix::io::Errno;
 
 use super::census::Everyone;
@@ -27,7 +27,7 @@ const VALUE_MAX: usize = 256;
 
 fn attribute(path: &Path, name: &[u8]) -> Result<Option<String>> {
     let mut value = [0; VALUE_MAX];
-    match lgetxattr(path, name, &mut value) {
+    match getxattr(path, name, &mut value) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into())),
         Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
         Err(error) => Err(error).with_context(|| format!("cannot access {}", encode(path))),
@@ -127,14 +127,20 @@ pub(super) fn take_disks_in_use(vm: &KnownVm) -> Result<()> {
     take(&KnownVm { exclusive, ..vm.clone() }).with_context(|| vm.name.clone())
 }
 
-/// Fails if a VM uses a disk that a command is about to delete, roll back or shrink.
+/// Fails if a VM uses a disk that a command is about to delete, roll back or shrink. The caller has
+/// resolved its path.
 pub fn ensure_unused(registry: &Registry, path: &Path) -> Result<()> {
+    let found = match rustix::fs::stat(path) {
+        // No VM can start with a missing or a damaged disk.
+        Err(Errno::NOENT | Errno::UCLEAN) => return Ok(()),
+        found => found.with_context(|| format!("cannot access {}", encode(path)))?,
+    };
     let cure = "--ignore-vm overrides that";
     let unknown = || format!("cannot tell whether a VM uses {}; {cure}", encode(path));
     let everyone = Everyone::read(registry).with_context(unknown)?;
     require!(everyone.failures.is_empty(), Failed, "{}: {}", unknown(), everyone.failures[0]);
     let users = Users::of(&everyone.except("")).with_context(unknown)?;
-    if let Some(user) = users.user_of(path)? {
+    if let Some(user) = users.user_of_inode(found.st_dev, found.st_ino) {
         refuse!(
             Busy,
             "the VM {user} uses {}; nothing was done. Detach it first, or use `lunfs vm` or the \
@@ -142,8 +148,7 @@ pub fn ensure_unused(registry: &Registry, path: &Path) -> Result<()> {
             encode(path)
         );
     }
-    let Some(real) = existing(path)? else { return Ok(()) };
-    let Some(uuid) = of(&real)? else { return Ok(()) };
+    let Some(uuid) = of(path)? else { return Ok(()) };
     require!(
         everyone.record(&uuid).is_some(),
         Busy,
