@@ -117,6 +117,13 @@ fn commands_on_disks_name_the_vm_and_change_nothing_until_that_gives_the_disk_up
 }
 
 #[test_needs(fuse)]
+fn a_disk_that_a_workload_has_given_up_outlives_its_vm_as_an_orphan() {
+    Machine::new("record-detached").ok("domain vm a/d a/e; lunfs vm add vm --ha --attachment file
+        sed -i '\\,/a/e,d' $(xml vm); lunfs ha add vm --redefine --stopped
+        lunfs vm delete --yes vm; lunfs publish-vms; lunfs disk delete a/e");
+}
+
+#[test_needs(fuse)]
 fn a_disk_whose_record_is_out_of_reach_stays() {
     let machine = Machine::new("record-missing");
     machine.ok("domain vm a/d; lunfs publish-vms; rm -r $(xml vm) a/.lunfs/vm-records

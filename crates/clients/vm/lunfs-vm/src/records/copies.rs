@@ -256,9 +256,6 @@ pub(super) fn store_at(
         let config = seen.config.as_deref().unwrap_or_default();
         note(uuid, Some(&entry.record.origin_of(&entry.volume.host, config)))?;
     }
-    if let Some(old) = &old {
-        owners::release(uuid, old.record.vm.exclusive.difference(&entry.record.vm.exclusive))?;
-    }
     Ok(Some((entry, standing)))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `attribute` | how a file names its VM |
 //! | `registry` | finds, changes and moves records |
 //! | [`census`] | the VMs without a record, and what hosts of 0.7.0 read and lock |
 //! | `lock`, `notes` | the one lock of a VM; what the hook leaves for later |
@@ -10,6 +11,7 @@
 //! | [`hook`] | what libvirt's hook refuses and notes |
 //! | [`upkeep`] | what the timer does |
 
+mod attribute;
 pub mod census;
 pub mod copies;
 pub mod hook;

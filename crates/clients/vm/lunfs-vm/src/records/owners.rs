@@ -8,51 +8,22 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use lunfs_client::failure::{refuse, require};
-use lunfs_format::xattr::{SHARED_XATTR, VM_XATTR};
+use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::resolve;
 use lunfs_rules::advice;
 use lunfs_rules::census::KnownVm;
 use lunfs_rules::vm_record::Phase;
 use lunfs_sys::text::encode;
-use rustix::fs::{XattrFlags, getxattr, lremovexattr, lsetxattr};
 use rustix::io::Errno;
 
+use super::attribute;
+pub(super) use super::attribute::on_volume;
+pub use super::attribute::{of, release, set};
 use super::census::Everyone;
 use super::registry::Registry;
 use crate::attach::backing::is_on_volume;
 use crate::users::{Users, identity};
 use crate::vm::existing;
-
-const VALUE_MAX: usize = 256;
-
-fn attribute(path: &Path, name: &[u8]) -> Result<Option<String>> {
-    let mut value = [0; VALUE_MAX];
-    match getxattr(path, name, &mut value) {
-        Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into())),
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot access {}", encode(path))),
-    }
-}
-
-/// The UUID that a file names.
-pub fn of(path: &Path) -> Result<Option<String>> {
-    attribute(path, VM_XATTR)
-}
-
-/// Makes a file name a VM, durably.
-pub fn set(path: &Path, uuid: &str) -> Result<()> {
-    let set = lsetxattr(path, VM_XATTR, uuid.as_bytes(), XattrFlags::empty());
-    set.with_context(|| format!("cannot change an attribute of {}", encode(path)))
-}
-
-/// The real path of a file that exists on a volume.
-pub(super) fn on_volume(path: &str) -> Result<Option<PathBuf>> {
-    if !is_on_volume(path) {
-        return Ok(None);
-    }
-    let Some(real) = existing(path.as_ref())? else { return Ok(None) };
-    Ok(resolve::as_written(&real)?.map(|_| real))
-}
 
 /// Whether all disks of a VM exist, and none names another VM.
 pub(super) fn is_complete(vm: &KnownVm) -> Result<bool> {
@@ -73,7 +44,8 @@ pub fn unclaimed(vm: &KnownVm) -> Result<Vec<PathBuf>> {
     }
     for path in &vm.exclusive {
         let Some(real) = on_volume(path)? else { continue };
-        if of(&real)?.as_ref() != Some(&vm.uuid) && attribute(&real, SHARED_XATTR)?.is_none() {
+        if of(&real)?.as_ref() != Some(&vm.uuid) && attribute::read(&real, SHARED_XATTR)?.is_none()
+        {
             all.push(real);
         }
     }
@@ -177,18 +149,6 @@ pub(crate) fn claim(everyone: &Everyone, vm: &KnownVm, files: &[PathBuf]) -> Res
         let is_known = of(real)?.is_none_or(|owner| everyone.record(&owner).is_some());
         if is_known && rival(&others, real)?.is_none() {
             set(real, &vm.uuid)?;
-        }
-    }
-    Ok(())
-}
-
-/// Lets those of these files that name a VM name none.
-pub fn release<'p>(uuid: &str, paths: impl IntoIterator<Item = &'p String>) -> Result<()> {
-    for path in paths {
-        if let Some(real) = on_volume(path)?
-            && of(&real)?.as_deref() == Some(uuid)
-        {
-            lremovexattr(&real, VM_XATTR).with_context(|| format!("cannot change {path}"))?;
         }
     }
     Ok(())

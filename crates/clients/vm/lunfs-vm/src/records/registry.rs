@@ -20,6 +20,7 @@ use lunfs_rules::vm_record::{Phase, VmRecord};
 use lunfs_sys::text::encode;
 use lunfs_sys::{Mount, now_ms};
 
+use super::attribute;
 use crate::attach::backing::is_on_volume;
 use crate::vm::existing;
 
@@ -272,6 +273,10 @@ impl Registry {
             if entry.record == before {
                 return Ok(Some((entry, result)));
             }
+            // First: after a crash in between, the timer gives these files their VM again. In the
+            // other order, they would name it for good.
+            let given_up = before.vm.exclusive.difference(&entry.record.vm.exclusive);
+            attribute::release(uuid, given_up)?;
             let volume = entry.volume;
             let changed = Records::<VmRecord>::create(&volume.mount)?.update(uuid, |stored| {
                 if !volume.counts(stored) {

@@ -82,7 +82,7 @@ fn refer_to_proxmox(registry: &Registry, vm: &KnownVm) -> Result<()> {
     match registry.find(&vm.uuid)? {
         // Another VM has its UUID.
         Some(entry) if entry.record.vm.name != vm.name => return Ok(()),
-        Some(old) => owners::release(&vm.uuid, old.record.vm.exclusive.difference(&vm.exclusive))?,
+        Some(_) => {}
         None => registry.create(home, VmRecord { vm: vm.clone(), ..VmRecord::default() })?,
     }
     let refer = |Entry { volume, record }: &mut Entry| {
