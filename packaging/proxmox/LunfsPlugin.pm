@@ -43,7 +43,7 @@ use PVE::Tools;
 use base qw(PVE::Storage::DirPlugin);
 
 # The newest version of the storage API that the plugin implements.
-my $API_MAX = 15;
+my $API_MAX = 17;
 # The snapshot of a template that linked clones start from.
 my $BASE_SNAPSHOT = '__base__';
 # The size that Proxmox VE gives to the state of a TPM. On other storages, swtpm shrinks it.
@@ -410,10 +410,13 @@ my sub assert_no_other_link {
 
 # Volumes
 
+# From API 17 on, the base class tells the images of guests apart.
+my sub is_image { return $_[0] =~ /^(?:images|vm-vol|vm-state|ct-vol)\z/ }
+
 my sub is_raw_image {
     my ($class, $volname) = @_;
     my ($vtype, $format) = ($class->parse_volname($volname))[0, 6];
-    return $vtype eq 'images' && $format eq 'raw';
+    return is_image($vtype) && $format eq 'raw';
 }
 
 my sub name_of {
@@ -425,7 +428,7 @@ my sub name_of {
 my sub file_of {
     my ($class, $scfg, $volname) = @_;
     my $name = name_of($scfg, $volname);
-    return ($class->parse_volname($volname))[0] eq 'images' ? follow($name) : locate($name);
+    return is_image(($class->parse_volname($volname))[0]) ? follow($name) : locate($name);
 }
 
 my sub is_present { return defined($_[0]) && exists_or_die($_[0]) }
@@ -556,7 +559,7 @@ my sub occasion {
 my sub is_common {
     my ($class, $volname) = @_;
     my ($vtype, $is_base) = ($class->parse_volname($volname))[0, 5];
-    return $vtype ne 'images' || $is_base;
+    return !is_image($vtype) || $is_base;
 }
 
 # Removes the loop devices of a file and of its export. One that is in use ends at its last close:
@@ -757,7 +760,7 @@ sub get_subdir {
     # The name of a backup has its time, so no member that is down has it.
     return (first { $vtype eq 'backup' && -d } @paths) // die $pool->{error} if $pool->{error};
     # An upload replaces a file only on the same member, so such files stay together.
-    my $used = $vtype !~ /^(?:backup|images)\z/ && first { names_in($_) } @paths;
+    my $used = $vtype ne 'backup' && !is_image($vtype) && first { names_in($_) } @paths;
     # No member has this size, so the one with the most room is chosen.
     return $used || place_directory($dir, '--size', 1 << 60);
 }
@@ -998,7 +1001,7 @@ my sub delete_volume {
     my ($class, $storeid, $scfg, $volname) = @_;
     my ($name, $disk) = (name_of($scfg, $volname), disk_path($class, $scfg, $volname));
     my ($path, @paths) = ($disk // file_of($class, $scfg, $volname), paths_of($name));
-    my $is_image = ($class->parse_volname($volname))[0] eq 'images';
+    my $is_image = is_image(($class->parse_volname($volname))[0]);
     die "cannot remove protected volume '$volname' on '$storeid'\n"
         if $class->get_volume_attribute($scfg, $storeid, $volname, 'protected');
     # Proxmox VE deletes it with the VM whose ID it bears, and no backup holds it.
@@ -1074,7 +1077,7 @@ sub free_image {
 my sub move_image {
     my ($class, $storeid, $scfg, $volname, $vmid, $name) = @_;
     my ($vtype, $base, $base_vmid, $format) = ($class->parse_volname($volname))[0, 3, 4, 6];
-    die "'$volname' is no image\n" if $vtype ne 'images';
+    die "'$volname' is no image\n" if !is_image($vtype);
     my $disk = disk_path($class, $scfg, $volname);
     my ($old_name, $path) = (name_of($scfg, $volname), $disk // file_of($class, $scfg, $volname));
     die "volume '$storeid:$volname' does not exist\n" if !is_present($path);

@@ -54,7 +54,7 @@ fn argv() -> Vec<OsString> {
 }
 
 fn main() -> ExitCode {
-    if let Some(code) = programs::run_by_name() {
+    if let Some(code) = programs::run_by_name().or_else(lunfs_vm::still::keep_if_asked) {
         return code;
     }
     let result = commands::run(program::arguments(&argv()));

@@ -52,11 +52,13 @@ package PVE::Storage::DirPlugin {
     sub parse_volname {
         return ($1, $2) if $_[1] =~ m!^(iso|backup)/([^/]+)\z!;
         my ($vmid, $name, $format) = $_[1] =~ m!^(\d+)/([^/]+\.(\w+))\z! or die "no image: $_[1]\n";
-        return ('images', $name, $vmid, undef, undef, scalar($name =~ /^base-/), $format);
+        my $vtype = PVE::Storage->APIVER < 17 ? 'images' : $name =~ /-state-/ ? 'vm-state' : 'vm-vol';
+        return ($vtype, $name, $vmid, undef, undef, scalar($name =~ /^base-/), $format);
     }
 
     sub get_subdir {
-        return "$_[1]{path}/" . ({ iso => 'template/iso', backup => 'dump' }->{ $_[2] } // $_[2]);
+        my %names = (iso => 'template/iso', backup => 'dump');
+        return "$_[1]{path}/" . ($names{ $_[2] } // $_[2] =~ s/^vm-.*/images/r);
     }
 
     sub filesystem_path {
@@ -117,7 +119,7 @@ package PVE::Storage::DirPlugin {
 package PVE::Storage {
     my $plugin = 'PVE::Storage::Custom::LunfsPlugin';
 
-    sub APIVER { return 11 }
+    sub APIVER { return $ENV{LUNFS_PVE_API} // 17 }
 
     sub archive_auxiliaries_remove { unlink("$_[0].notes") }
 

@@ -51,7 +51,7 @@ subtest 'an unmounted storage is not touched' => sub {
 subtest 'raw images are disks' => sub {
     my @volids = (alloc(100), alloc(100), alloc(100, 'vm-100-named.raw'));
     is_deeply(\@volids, [map { "n1:100/vm-100-$_.raw" } qw(disk-0 disk-1 named)], 'names');
-    is_deeply([pve('path', $volids[0])], ["$mount_a/images/100/vm-100-disk-0.raw", 100, 'images']);
+    is_deeply([pve('path', $volids[0])], ["$mount_a/images/100/vm-100-disk-0.raw", 100, $plugin->api() < 17 ? 'images' : 'vm-vol']);
     is(lunfs('disk', 'info', path_of($volids[0]))->{size}, $MIB, 'a disk');
     put(path_of($volids[0]), 'x' x 8192);
     my ($size, $format, $used) = pve('volume_size_info', on_n2($volids[0]));

@@ -8,7 +8,7 @@ our ($cfg, $plugin, $is_real, $has_exports, $MIB, $mount_a, $mount_b);
 pve('activate_storage', $_) for qw(n1 n2);
 
 subtest 'lunfs takes the snapshots of a running VM' => sub {
-    plan skip_all => 'needs the real base class of API 12' if $plugin->api() < 12;
+    plan skip_all => 'needs the real base class of API 12' if !$is_real || $plugin->api() < 12;
     my $volid = alloc(180);
     is(pve('volume_qemu_snapshot_method', $volid), 'storage', 'not QEMU');
     pve('vdisk_free', $volid);

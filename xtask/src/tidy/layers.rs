@@ -119,7 +119,7 @@ const RESTIC: Layers = &[
 ];
 
 const CLI: Layers = &[
-    &["name", "help", "selection", "vm_output"],
+    &["name", "help", "selection", "vm_output", "env_file"],
     &["waiting", "consent"],
     &["transfer", "program"],
     &["backup", "replicate"],
@@ -141,15 +141,17 @@ const OPERATIONS: Layers = &[
 ];
 
 const BACKUP: Layers = &[
-    &["env_file", "manifest"],
+    &["manifest"],
     &["variables", "spellings", "restored_vm"],
-    &["chunks", "catalogue"],
+    &["chunks", "anchored", "catalogue"],
     &["monitor"],
     &["settings"],
     &["pin", "damage"],
     &["watch"],
-    &["retention"],
-    &["create", "restore", "inspect", "supply", "archive", "mend"],
+    &["retention", "restored_disks"],
+    &["init", "create", "exclude", "restore", "inspect", "supply", "archive", "mend"],
+    &["guest_files"],
+    &["vm_restore"],
     &["lib"],
 ];
 

@@ -37,6 +37,7 @@ mod receive;
 mod replicate;
 mod resignature;
 mod restart;
+mod run_timer;
 mod schema;
 mod scrub;
 mod send;
@@ -210,6 +211,9 @@ enum Command {
     /// Exchange the lists of VMs with the other machines; run by `lunfs-vms.timer`
     #[command(hide = true)]
     PublishVms,
+    /// Start a regular job with its settings; run by the timers for backups and replication
+    #[command(hide = true)]
+    RunTimer(run_timer::Options),
     /// Write manual pages and shell completions
     #[command(hide = true)]
     Generate(generate::Options),
@@ -280,6 +284,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Replicate(options) => replicate::run(&options),
         Command::Vm(options) => vm::run(&options),
         Command::PublishVms => vm::publish(),
+        Command::RunTimer(options) => run_timer::run(&options),
         Command::Setup(options) => setup::run(&options),
         Command::Supply(options) => disk::fill::supply(&options),
         Command::Job(options) => job::run(&options),

@@ -17,6 +17,7 @@ use lunfs_client::terminal::out::{self, errln, or_dash, outln};
 use lunfs_client::terminal::size::Size;
 use lunfs_client::terminal::table::Table;
 use lunfs_disks::{delete, list};
+use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_mover::prune::by_age;
 use lunfs_paths::resolve::{self, Directory, Resolved, Target};
 use lunfs_rules::limits::DISKS_AT_ONCE_MAX;
@@ -199,6 +200,11 @@ fn roll_back(options: &Named) -> Result<ExitCode> {
         lunfs_operations::upkeep::ensure_unused(&resolve::real(disk)?)?;
     }
     let mut reply = location::call(&mount, request::Rollback { path, name: name.clone() })?;
+    // So `qm rollback` undoes an unfinished restore.
+    let rolled_back = resolve::disk(disk)?;
+    if rolled_back.xattr(ROLLBACK_XATTR)?.is_some_and(|mark| mark == name.as_bytes()) {
+        rolled_back.set_xattr(ROLLBACK_XATTR, None)?;
+    }
     if *json {
         reply.path = location::absolute(disk);
         out::json(reply);

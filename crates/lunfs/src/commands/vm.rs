@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use lunfs_api::record;
+use lunfs_cli::backup::{Access, RestoreVm};
 use lunfs_cli::vm::VmCommand;
 use lunfs_cli::vm_output::{VmDetails, VmFile};
 use lunfs_client::failure::refuse;
@@ -56,6 +57,16 @@ enum Command {
         /// The name or the UUID of a domain, or the ID of a VM of Proxmox VE
         vm: String,
     },
+    /// Return a VM to a backup, make a new VM of that, or fetch files of its guest
+    ///
+    /// A VM that exists must be shut off. It keeps its snapshots and its HA, and a new snapshot
+    /// gets its present state. One that is gone is created again.
+    Restore {
+        #[command(flatten)]
+        _restore: RestoreVm,
+        #[command(flatten)]
+        _access: Access,
+    },
     #[command(flatten)]
     Other(VmCommand),
 }
@@ -72,6 +83,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     match &options.command {
         Command::List => list(options.json)?,
         Command::Info { vm } => info(vm, options.json)?,
+        Command::Restore { .. } => return super::backup::run(),
         Command::Other(command) => lunfs_operations::run_vm(command, options.json)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -144,13 +156,19 @@ fn cells(vm: &VmRow, now_ms: u64) -> [String; 8] {
         None if is_expected => "not yet".into(),
         None => "no".into(),
     };
+    let mut backup = age(vm.has_backup, vm.last_backup_ms);
+    if vm.backup_excluded {
+        backup = "excluded".into();
+    } else if !vm.excluded_drives.is_empty() {
+        backup += &format!(" without {}", list(&vm.excluded_drives));
+    }
     [
         vm.title.as_ref().map_or_else(|| vm.name.clone(), |title| format!("{} ({title})", vm.name)),
         vm.state.clone(),
         list(&vm.machines),
         list(&vm.attachments),
         if vm.ha { "yes" } else { "no" }.into(),
-        age(vm.has_backup, vm.last_backup_ms),
+        backup,
         age(vm.has_replica, vm.last_replica_ms),
         vm.attention.join("; "),
     ]

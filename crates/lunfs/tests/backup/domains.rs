@@ -49,7 +49,7 @@ fn a_domain_is_frozen_for_its_snapshot_thawed_in_any_case_and_restored_with_its_
     lunfs_harness::wait_until("the thaw", || site.ok("xargs <calls") == "domfsfreeze domfsthaw");
     site.refused(
         "rm die; sed -i s/cdrom/disk/ domain.xml; lunfs backup create --domain vm",
-        "snapshot='no'",
+        "backup exclude",
     );
 }
 
@@ -128,22 +128,4 @@ fn the_state_of_a_tpm_returns_wherever_libvirt_keeps_it() {
         echo later >{local}; lunfs backup restore vm --to a/w/ 2>&1 | grep install
         grep later {local}; rm {local}; lunfs backup create --domain vm 2>&1 | grep 'left out'"
     ));
-}
-
-#[test_needs(fuse)]
-fn an_anchored_disk_is_named_as_left_out() {
-    let site = Site::new("anchored");
-    site.ok(&format!("mkdir bin; echo '{VIRSH}' >bin/virsh; chmod +x bin/virsh; init"));
-    site.ok(
-        "for d in d e; do lunfs disk create a/$d --size 1M; done; lunfs disk share --anchor a/e",
-    );
-    let disks = "<disk><source file='$PWD/a/d'/></disk>\
-        <disk><source file='$PWD/a/e'/><target dev='vdb'/><shareable/></disk>";
-    site.ok(&format!("echo \"<domain><devices>{disks}</devices></domain>\" >domain.xml"));
-    let left_out = |what| site.ok(&format!("lunfs backup create {what} 2>&1"));
-    assert!(left_out("--domain vm").contains("the disk vdb is anchored, and is left out"));
-    assert!(left_out("a").contains("/a/e is anchored, and is left out"));
-    site.refused("lunfs backup create a/e", "disk share --undo");
-    assert!(site.ok("lunfs backup restore vm --to a/new/ 2>&1").contains("lacks the shared disk"));
-    site.ok("grep a/new/d a/new/vm.xml; test $(grep -c shareable a/new/vm.xml) = 0");
 }

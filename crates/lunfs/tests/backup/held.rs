@@ -9,6 +9,7 @@ use super::proxmox::node;
 use super::site::Site;
 
 const LOCK: &str = "/run/lock/qemu-server/lock-100.conf";
+const CONFIG: &str = "/etc/pve/qemu-server/100.conf";
 const BACKUP: &str = "lunfs backup create --vmid 100";
 
 /// The guest is frozen while the file `frozen` exists. The script `VERB.sh` runs before a command.
@@ -20,12 +21,11 @@ fsfreeze-freeze) touch frozen; echo $1 >>calls; echo 1 ;;
 fsfreeze-thaw) rm -f frozen; echo $1 >>calls; echo 1 ;;
 esac"#;
 
-/// A node on which the retries of a thaw do not sleep.
 fn site(test: &str) -> Site {
     let site = node(&format!("held-{test}"));
     site.ok(&format!(
         "mkdir -p /run/lock; mount -t tmpfs none /run/lock; mkdir /run/lock/qemu-server
-        echo '{AGENT}' >agent; ln -s /bin/true bin/sleep; touch calls"
+        echo '{AGENT}' >agent; touch calls"
     ));
     site
 }
@@ -45,15 +45,14 @@ fn no_migration_gets_the_lock_between_the_freeze_and_the_thaw() {
     site.ok("lunfs format --size 256M b.img");
     let _b = Mount::new(&site.fixture, "b.img", "b");
     site.ok(&format!(
-        "echo 'flock -n {LOCK} echo migration >>calls' | tee fsfreeze-freeze.sh >fsfreeze-thaw.sh
-        (echo '#!/bin/sh'; cat fsfreeze-thaw.sh; echo 'echo $5 >>calls') >bin/perl
-        chmod +x bin/perl; mkdir -p b/images/100; lunfs disk create b/images/100/d.raw --size 1M
+        "echo 'grep -q ^lock:.backup {CONFIG} || echo migration >>calls' |
+            tee fsfreeze-freeze.sh >fsfreeze-thaw.sh
+        (echo '#!/bin/sh'; cat fsfreeze-thaw.sh; echo 'echo $1 >>calls') >monitor
+        chmod +x monitor; mkdir -p b/images/100; lunfs disk create b/images/100/d.raw --size 1M
         sed -i '1a scsi1: ds2:100/d.raw' /etc/pve/qemu-server/100.conf; {BACKUP}"
     ));
     assert_eq!(calls(&site), "fsfreeze-freeze stop cont fsfreeze-thaw");
-    site.ok(&format!(
-        "flock -n {LOCK} true; sed -i '1a lock: migrate' /etc/pve/qemu-server/100.conf"
-    ));
+    site.ok(&format!("[ $(grep -c ^lock {CONFIG}) = 0 ]; sed -i '1a lock: migrate' {CONFIG}"));
     site.refused(&format!(": >calls; {BACKUP}"), "no common instant");
     assert_eq!(calls(&site), "");
 }
@@ -105,9 +104,12 @@ fn a_kill_before_the_freeze_has_arrived_leaves_the_lock_until_the_thaw() {
     let site = site("killed");
     site.ok("mkfifo go; echo 'kill -9 $(cat pid); cat go' >fsfreeze-freeze.sh");
     site.run(&format!("echo $$ >pid; exec {BACKUP} >&- 2>&-"));
-    site.ok(&format!("! flock -n {LOCK} true"));
+    // A guest that hangs in its freeze can be stopped.
+    site.ok(&format!("grep 'lock: backup' {CONFIG}; flock -n {LOCK} true"));
     assert!(!is_reported(&site));
-    site.ok(&format!("echo >go; flock {LOCK} true"));
+    site.ok(&format!(
+        "echo >go; flock /run/lock/qemu-server/lunfs-100 true; ! grep ^lock {CONFIG}"
+    ));
     assert_eq!(calls(&site), "fsfreeze-freeze fsfreeze-thaw");
     assert!(!is_reported(&site));
 }
@@ -138,4 +140,38 @@ esac"#;
             >/run/libvirt/qemu/vm.xml
         : >calls; lunfs backup create --domain vm 2>&1 | grep 'migration out'");
     assert_eq!(calls(&site), "");
+}
+
+/// lunfs ended the freeze of another program, and took one that Windows had ended for good.
+#[test_needs(fuse)]
+fn a_refused_freeze_is_not_thawed_and_a_lapsed_one_does_not_count() {
+    let site = Site::new("held-outcomes");
+    let virsh = r#"#!/bin/sh
+shift 3
+case $1 in
+dumpxml) cat domain.xml ;;
+domstate) echo running ;;
+domtime) echo Time: 1 ;;
+domfs*) echo $1 >>calls; [ ! -e $1 ] || . ./$1 ;;
+esac"#;
+    let domain = "<domain><uuid>1</uuid><devices><disk><source file='$PWD/a/d'/></disk><channel>
+        <target name='org.qemu.guest_agent.0' state='connected'/></channel></devices></domain>";
+    site.ok(&format!(
+        "mkdir bin; echo '{virsh}' >bin/virsh; chmod +x bin/virsh; echo \"{domain}\" >domain.xml
+        init; lunfs disk create a/d --size 1M"
+    ));
+    let error = "echo unable to execute QEMU agent command >&2; exit 1";
+    for (verb, answer, wanted, frozen) in [
+        ("domfsfreeze", error, "domfsfreeze", "no"),
+        ("domfsfreeze", "echo timed out >&2; exit 1", "domfsfreeze domfsthaw", "no"),
+        ("domfsthaw", error, "domfsfreeze domfsthaw", "no"),
+        ("domfsthaw", "echo Thawed 0 filesystems", "domfsfreeze domfsthaw", "no"),
+        ("domfsthaw", "echo Thawed 2 filesystems", "domfsfreeze domfsthaw", "yes"),
+    ] {
+        site.ok(&format!(
+            "rm -f domfs* calls; echo '{answer}' >{verb}; lunfs backup create --domain vm
+            lunfs backup list | tail -n 1 | grep ' {frozen}  *vm'"
+        ));
+        assert_eq!(calls(&site), wanted, "{answer}");
+    }
 }

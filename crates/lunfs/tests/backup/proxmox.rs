@@ -5,7 +5,7 @@ use lunfs_needs::test_needs;
 
 use super::site::Site;
 
-const QM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test/qm");
+const STAND_INS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/proxmox/test");
 
 /// Logs its calls, and writes to a disk when it freezes and when it thaws.
 const AGENT: &str = r#"#!/bin/sh
@@ -14,7 +14,7 @@ case $1 in
 fsfreeze-status) cat frozen 2>/dev/null || echo thawed ;;
 fsfreeze-freeze) echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat refusal 2>/dev/null || echo 1 ;;
 fsfreeze-thaw) echo thawed 1<>a/images/100/vm-100-disk-1.raw
-    [ ! -e lapse ] || cat lapse; rm -f lapse ;;
+    cat lapse 2>/dev/null || echo 1; rm -f lapse ;;
 esac"#;
 
 const CONFIG: &str = "#a note
@@ -34,7 +34,8 @@ pub fn node(test: &str) -> Site {
     let mut site = Site::new(test);
     site.variables.push(("QM_STATE", "."));
     site.ok(&format!(
-        "mkdir -p bin a/images/100 /etc/pve/qemu-server /etc/pve/firewall; cp '{QM}' bin; init
+        "mkdir -p bin a/images/100 /etc/pve/qemu-server /etc/pve/firewall; init
+        cp '{STAND_INS}/qm' '{STAND_INS}/perl' bin
         echo '{AGENT}' >agent; chmod +x agent; echo running >100; echo '{CONFIG}' >wanted
         printf 'lunfs: ds%s\\n\\tpath %s\\n\\n' 1 $PWD/a 2 $PWD/b >/etc/pve/storage.cfg
         (cat wanted; printf 'parent: one\\n\\n[one]\\nbios: x\\n') >/etc/pve/qemu-server/100.conf
@@ -52,7 +53,7 @@ fn a_vm_is_frozen_for_its_backup_and_returns_under_its_old_id_or_a_new_one() {
     site.back_up("--vmid 100");
     assert_eq!(site.ok("echo $(cat calls)"), "fsfreeze-status fsfreeze-freeze fsfreeze-thaw");
     site.ok("echo frozen 1<>a/images/100/vm-100-disk-1.raw; cat a/images/100/* >bytes");
-    site.ok("lunfs backup verify");
+    site.ok("lunfs backup verify; lunfs backup list | grep ' yes  *vm/100'");
     site.refused("lunfs backup restore vm/100", "has a guest 100");
     // That would also delete the drives that the backup has left out.
     site.ok("! lunfs backup restore vm/100 2>&1 | grep destroy");
@@ -112,8 +113,12 @@ fn a_backup_says_when_the_agent_has_not_frozen_and_ends_no_freeze_of_another() {
         site.ok(&format!("{change}; : >calls; {run}; echo $(cat calls)"))
     };
     let all = "fsfreeze-status fsfreeze-freeze fsfreeze-thaw";
-    assert_eq!(calls("echo '{\"error\": {\"desc\": \"busy\"}}' >refusal"), all);
-    assert_eq!(calls("mv refusal lapse"), format!("{all} fsfreeze-thaw"));
+    assert_eq!(
+        calls("echo '{\"error\": {\"desc\": \"busy\"}}' >refusal"),
+        "fsfreeze-status fsfreeze-freeze"
+    );
+    assert_eq!(calls("mv refusal lapse"), format!("{all} fsfreeze-status"));
+    assert_eq!(calls("echo 0 >lapse"), format!("{all} fsfreeze-status"));
     let config = "/etc/pve/qemu-server/100.conf";
     assert_eq!(calls(&format!("sed -i '1a lock: migrate' {config}")), "");
     assert_eq!(calls(&format!("sed -i /^lock/d {config}; echo frozen >frozen")), "fsfreeze-status");
@@ -144,4 +149,46 @@ fn the_replica_of_a_removed_disk_does_not_take_the_others_back() {
         site.refused("lunfs disk promote b/images/100/*.raw", "no longer replicated");
     }
     site.ok("cd b/images/100; [ ! -s 100.replica.fw ]; lunfs disk promote vm-100-disk-1.raw");
+}
+
+#[test_needs(fuse)]
+fn a_guest_returns_in_place_with_its_snapshots_or_as_a_stranger() {
+    let site = node("in-place");
+    let config = "/etc/pve/qemu-server/100.conf";
+    site.ok(&format!(
+        "sed -i '1a net0: virtio=BC:24:11:00:00:01,bridge=br' {config}
+        sed -i '1a meta: ctime=1,rtime=2,uid=abc' {config}
+        rm agent; cat a/images/100/* >then; lunfs backup create --vmid 100
+        put a/images/100/vm-100-disk-1.raw 2 1; cat a/images/100/* >now; sed -i s/ovmf/x/ {config}"
+    ));
+    site.refused("lunfs vm restore 100", "runs");
+    site.ok(&format!(
+        "rm 100; lunfs vm restore 100 | grep 'qm start 100'; cat a/images/100/* | cmp - then
+        sed '/^$/,$d' {config} >current; grep ovmf current; grep uid=abc current
+        grep 'parent: before-restore' current; grep -F '[one]' {config}
+        for disk in a/images/100/*; do
+            lunfs snapshot rollback --ignore-vm $disk@$(sed -n 's/^parent: //p' current)
+        done; cat a/images/100/* | cmp - now"
+    ));
+    site.ok("lunfs vm restore 100 --as 200 --instant; cat a/images/200/* | cmp - then");
+    let copy = site.ok("cat /etc/pve/qemu-server/200.conf");
+    assert!(copy.contains("bridge=br,link_down=1") && copy.contains("meta: ctime=1\n"), "{copy}");
+    assert!(!copy.contains("BC:24:11:00:00:01") && !copy.contains("000000000100"), "{copy}");
+    site.ok(&format!(
+        "rm {config}; mv a/images/100 a/lost; lunfs vm restore 100; cat a/images/100/* | cmp - then
+        grep 'BC:24:11:00:00:01,bridge=br$' {config}"
+    ));
+}
+
+#[test_needs(fuse)]
+fn a_guest_of_a_node_that_is_down_is_backed_up_by_another() {
+    let site = node("stranded");
+    let other = site.fixture.mount("b");
+    site.ok("unshare -m sh -ec 'umount a; mount --move b a; lunfs publish-vms'
+        mkdir -p /etc/pve/nodes/b/qemu-server; mv /etc/pve/qemu-server/100.conf /etc/pve/nodes/b/q*
+        echo '{\"ids\": {\"100\": {\"node\": \"b\"}}}' >/etc/pve/.vmlist; configure");
+    site.fixture.unmount(other);
+    lunfs_harness::wait_until("its backup", || {
+        site.ok("lunfs run-timer backup").contains("vm/100")
+    });
 }

@@ -97,7 +97,8 @@ impl Comparison<'_> {
 
     /// Runs a line of shell that prints a job, and waits for that.
     fn run_job(&mut self, line: &str) {
-        let printed = crate::lines::ok(self.fixture, &format!("lunfs {line} --json"));
+        let printed =
+            crate::lines::ok(self.fixture, &format!("PATH=$PWD/bin:$PATH; lunfs {line} --json"));
         let job: Value = serde_json::from_str(&printed).unwrap();
         self.compare_fields(&self.command(line), "", &job);
         self.run(&[&format!("job wait {}", job["id"].as_str().unwrap())]);
@@ -413,9 +414,17 @@ fn run_machine_commands(all: &mut Comparison<'_>) {
     all.run(&["vm rename v u", "vm rename u v"]);
     shell("sed -i s,a/iso,a/added,\\;s,cdrom,disk, /etc/libvirt/qemu/v.xml");
     all.run(&["vm snapshot rollback v one", "vm clone v w", "vm snapshot delete v one"]);
+    shell(
+        "sed -i \"s,</devices>,<disk><source file='$PWD/a/added'/><target dev='vdb'/></disk>&,\" \
+        /etc/libvirt/qemu/v.xml",
+    );
+    all.run(&["backup exclude v --drive vdb", "vm list", "vm info v", "status", "vm restore v"]);
+    all.run_job("vm restore --no-wait v");
+    shell("ln -s /bin/true bin/guestfish");
+    all.run(&["vm restore v --file /etc"]);
     all.run(&["vm delete v --yes", "vm delete w --yes"]);
     shell(&format!(
-        "rm a/added a/iso a/.lunfs/vms/*; rm /etc/libvirt/qemu.conf\n{}",
+        "lunfs rm a/added; rm a/iso a/.lunfs/vms/*; rm /etc/libvirt/qemu.conf\n{}",
         crate::vms::setup::SYSTEMD
     ));
     all.run(&["setup c.img c --dry-run"]);

@@ -3,10 +3,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
 
+mod backups;
 mod clones;
 mod defaults;
 mod list;
 mod records;
+mod restores;
 pub mod setup;
 mod snapshots;
 

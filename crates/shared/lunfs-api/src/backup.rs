@@ -27,6 +27,8 @@ names! {
         Lost = "backup_lost",
         /// Old backups were not removed.
         RetentionFailed = "retention_failed",
+        /// A timer cannot use its arguments.
+        SettingsInvalid = "settings_invalid",
         /// A guest may have stayed frozen or paused after its snapshot.
         GuestHeld = "guest_held",
     }

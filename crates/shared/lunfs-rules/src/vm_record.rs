@@ -48,6 +48,13 @@ pub struct VmRecord {
     pub should_run: bool,
     /// Under HA: the identity of the volume that has its workload, whose definition this follows.
     pub ha_volume: Option<String>,
+    /// A person wants no backups of it.
+    pub is_excluded: bool,
+    /// The drives that a person wants in no backup, each with the place and the serial that it had
+    /// then: another disk in its place is backed up.
+    pub excluded_drives: BTreeMap<String, String>,
+    /// The disks that an instant restore has replaced. They have its earlier snapshots.
+    pub former_disks: BTreeSet<String>,
     /// The destination of its migration.
     pub arriving: Option<String>,
     /// The hosts whose libvirt has a copy.
@@ -294,6 +301,9 @@ impl VmRecord {
         self.should_run = false;
         self.vm.is_running = false;
         self.saved.clear();
+        self.is_excluded = false;
+        self.excluded_drives.clear();
+        self.former_disks.clear();
         self.move_to("");
     }
 }

@@ -384,6 +384,13 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: lives::run_under_libvirt,
     },
     Scenario {
+        name: "guest-restore",
+        about: "the frozen backup of a Debian guest returns as files, as a new VM and in place",
+        plan: Plan::takes(8),
+        needs: MOUNTS,
+        run: ha::restores::run,
+    },
+    Scenario {
         name: "recipes",
         about: "the manual's recipes for LUKS, limits and a shared directory work under libvirt",
         plan: Plan::takes(2),

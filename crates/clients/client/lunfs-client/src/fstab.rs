@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use lunfs_sys::text::decode;
 
+use crate::local_files::{names_in, read};
+
+/// The units of the administrator.
+const UNITS: &str = "/etc/systemd/system";
 /// The table of this machine.
 pub const FSTAB: &str = "/etc/fstab";
 
@@ -50,6 +54,18 @@ pub fn entries(path: impl AsRef<Path>) -> Result<Vec<Entry>> {
 /// The mount points of the volumes that an fstab mounts at boot.
 pub fn points(path: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
     entries(path).map(points_of)
+}
+
+/// The mount points of all file systems in this machine's fstab, and in its units for systemd.
+pub fn mount_points() -> Result<Vec<PathBuf>> {
+    let mut all = Vec::from_iter(entries(FSTAB)?.into_iter().map(|entry| entry.point));
+    for name in names_in(UNITS, ".mount")? {
+        let unit = read(format!("{UNITS}/{name}.mount"))?.unwrap_or_default();
+        all.extend(unit.lines().filter_map(|line| line.strip_prefix("Where=")).map(PathBuf::from));
+    }
+    // Those of swap have none, and the root of a container is in no table.
+    all.retain(|point| point.is_absolute() && point != Path::new("/"));
+    Ok(all)
 }
 
 fn points_of(entries: Vec<Entry>) -> Vec<PathBuf> {

@@ -19,11 +19,14 @@ use lunfs_client::{control, wait};
 use lunfs_mover::{points, promotion};
 use lunfs_paths::pool::record::Record;
 use lunfs_paths::series::Known;
+use lunfs_rules::census::KnownVm;
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{Mount, now_ms, process};
 
 /// The limit of a replica for which none was given.
 pub const REPLICA_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The same for the backup of a VM.
+pub const BACKUP_AGE_MAX: Duration = Duration::from_secs(36 * 3600);
 /// How long a success waits for a daemon that is being replaced.
 const RETURN_MAX: Duration = Duration::from_secs(30);
 
@@ -250,6 +253,12 @@ impl Expectations {
         self.change(&Vec::from_iter(found.map(forget)))
     }
 
+    /// Removes the expectations that a run concerns.
+    pub fn forget_all(&mut self, subject: &Subject) -> Result<()> {
+        let forget = |(index, found): (usize, Expectation)| (index, Change::Forget(found.subject));
+        self.change(&Vec::from_iter(self.concerning(subject).into_iter().map(forget)))
+    }
+
     /// Removes the expectations of this kind and name, and of this target unless that is empty.
     /// Returns them.
     pub fn forget(&mut self, subject: &Subject) -> Result<Vec<Expectation>> {
@@ -260,6 +269,12 @@ impl Expectations {
         self.change(&Vec::from_iter(found.iter().map(forget)))?;
         Ok(found.into_iter().map(|(_, found)| found).collect())
     }
+}
+
+/// The subject of the backups of a VM.
+pub fn backup_of(vm: &KnownVm, target: &str) -> Subject {
+    let name = vm.name.clone();
+    Subject { kind: Routine::Backup, name, target: target.into(), uuid: vm.uuid.clone() }
 }
 
 /// The subject of the scrubs of a volume. It needs [`Expectations::of_volume`].

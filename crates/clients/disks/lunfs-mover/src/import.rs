@@ -37,7 +37,7 @@ pub fn import(
 }
 
 /// The next offset that may have data, or `len`.
-pub(crate) fn data_from(file: &File, at: u64, len: u64) -> rustix::io::Result<u64> {
+pub fn data_from(file: &File, at: u64, len: u64) -> rustix::io::Result<u64> {
     match seek(file, SeekFrom::Data(at)) {
         Err(Errno::NXIO) => Ok(len),
         // A block device, or a file system that knows no holes.

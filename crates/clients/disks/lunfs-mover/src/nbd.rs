@@ -1,5 +1,5 @@
-//! Reads an image through qemu-nbd, which knows the formats and the remote servers. So this client
-//! speaks to one server only, with one request at a time on each connection.
+//! Reads an image through qemu-nbd, which knows the formats and the remote servers, or an export of
+//! lunfs. So this client speaks to those only, with one request at a time on each connection.
 
 use std::fs::DirBuilder;
 use std::io::{Read as _, Write as _};
@@ -23,9 +23,11 @@ const STATUS_MAX: u64 = 1 << 30;
 /// The longest chunk of a reply.
 const CHUNK_MAX: u32 = 2 << 20;
 
-/// A running qemu-nbd.
+/// A running server.
+#[derive(Default)]
 pub struct Server {
-    child: Child,
+    /// qemu-nbd, if this has started it.
+    child: Option<Child>,
     idle: Mutex<Vec<Connection>>,
     returned: Condvar,
     /// The last range that was reported as data.
@@ -46,17 +48,18 @@ impl Server {
         let child = kill_on_parent_exit(command).spawn();
         let started =
             child.context("cannot start qemu-nbd (Debian: qemu-utils)").and_then(|child| {
-                let mut server = Server {
-                    child,
-                    idle: Mutex::default(),
-                    returned: Condvar::new(),
-                    data: Mutex::default(),
-                    size: 0,
-                };
+                let mut server = Server::default();
+                server.child = Some(child);
                 server.connect(&socket).map(|()| server)
             });
         drop(std::fs::remove_dir_all(directory));
         started
+    }
+
+    /// Connects to an export.
+    pub fn at(socket: &Path) -> Result<Server> {
+        let mut server = Server::default();
+        server.connect(socket).map(|()| server)
     }
 
     fn connect(&mut self, socket: &Path) -> Result<()> {
@@ -67,14 +70,18 @@ impl Server {
                     self.size = size;
                     all.push(connection);
                 }
-                Err(_) if self.child.try_wait()?.is_none() => std::thread::sleep(START_POLL),
                 Err(why) => {
-                    let said = self.child.stderr.take().map(std::io::read_to_string).transpose()?;
+                    let Some(child) = &mut self.child else { return Err(why) };
+                    if child.try_wait()?.is_none() {
+                        std::thread::sleep(START_POLL);
+                        continue;
+                    }
+                    let said = child.stderr.take().map(std::io::read_to_string).transpose()?;
                     return Err(why.context(said.unwrap_or_default().trim().to_owned()));
                 }
             }
         }
-        if let Some(mut errors) = self.child.stderr.take() {
+        if let Some(mut errors) = self.child.as_mut().and_then(|child| child.stderr.take()) {
             std::thread::spawn(move || std::io::copy(&mut errors, &mut std::io::sink()));
         }
         self.idle = Mutex::new(all);
@@ -141,7 +148,9 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        drop((self.child.kill(), self.child.wait()));
+        if let Some(child) = &mut self.child {
+            drop((child.kill(), child.wait()));
+        }
     }
 }
 

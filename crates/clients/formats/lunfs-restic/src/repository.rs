@@ -67,6 +67,19 @@ fn read_checked(backend: &dyn Backend, kind: Kind, id: Id) -> Result<Option<Vec<
     Ok(bytes)
 }
 
+/// The error for a location that answers, and has no repository.
+#[derive(Debug)]
+pub struct NoRepository(String);
+
+impl std::fmt::Display for NoRepository {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cure = "`lunfs backup init` creates a new one";
+        write!(f, "{} is no repository, or is not mounted; {cure}", self.0)
+    }
+}
+
+impl std::error::Error for NoRepository {}
+
 impl Repository {
     /// Creates a repository where none is.
     pub fn create(location: &str, access: Access<'_>, password: &[u8]) -> Result<Repository> {
@@ -90,11 +103,7 @@ impl Repository {
     pub fn open(location: &str, access: Access<'_>, password: &[u8]) -> Result<Repository> {
         let (backend, shown) = backend::open(location, access)?;
         let config = backend.read(File::Config, None)?;
-        let config = config.with_context(|| {
-            format!(
-                "{shown} is no repository, or is not mounted; `lunfs backup init` creates a new one"
-            )
-        })?;
+        let config = config.ok_or_else(|| NoRepository(shown.clone()))?;
         let (mut damage, mut failure) = (String::new(), None);
         for (id, _) in backend.list(Kind::Key)? {
             let open = |file: Vec<u8>| serde_json::from_slice::<KeyFile>(&file)?.open(password);

@@ -36,6 +36,10 @@ pub const PIN_OF: &str = "lunfs-pin-of:";
 pub const SERIES: &str = "lunfs-series:";
 /// Precedes the rank of a backup whose time is not after that of the last one.
 const RANK: &str = "lunfs-rank:";
+/// Precedes `true` in a tag if the guest's file systems were frozen, and otherwise `false`.
+pub const FROZEN: &str = "lunfs-frozen:";
+/// Precedes the UUID of a VM in a tag.
+pub const VM: &str = "lunfs-vm:";
 /// The tag of a backup that `lunfs archive` has made.
 const ARCHIVE: &str = "lunfs-archive";
 /// Precedes the series in a path that gives it a group of its own in `restic forget`.
@@ -134,6 +138,16 @@ impl Backup {
             .flatten()
             .map(String::as_str)
             .filter(|path| !path.starts_with(GROUP))
+    }
+
+    /// Whether the guest's file systems were frozen. 0.7.0 has no tag for that.
+    pub fn is_frozen(&self) -> Option<bool> {
+        self.tag(FROZEN)?.parse().ok()
+    }
+
+    /// Whether it is of the VM that has this UUID, under whichever name.
+    pub fn is_of_vm(&self, uuid: &str) -> bool {
+        self.tag(SERIES) == Some(&series_of(&self.name, uuid))
     }
 
     /// Whether `lunfs archive` has made it.

@@ -18,7 +18,7 @@ use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::writer::Writer;
 
-use crate::manifest::{Layout, SPARSE, zeroes};
+use crate::manifest::{Layout, zeroes};
 use crate::variables::elsewhere;
 
 /// After this many backups, every chunk has been read again.
@@ -186,19 +186,6 @@ impl Chunks<'_> {
                 self.writer.add(BlobKind::Data, bytes)
             }
         })
-    }
-
-    /// The blobs of the file: its chunks, of which the first one of zeroes is split.
-    pub fn content(&self, mut ids: Vec<Id>) -> Result<Vec<Id>> {
-        let (zero, bytes) = (zeroes(self.chunk), vec![0; self.chunk as usize]);
-        if let Some(at) = ids.iter().position(|id| *id == zero) {
-            let part = self.writer.add(BlobKind::Data, &bytes[..SPARSE])?;
-            ids.splice(at..=at, vec![part; bytes.len() / SPARSE]);
-        }
-        if ids.contains(&zero) {
-            self.writer.add(BlobKind::Data, &bytes)?;
-        }
-        Ok(ids)
     }
 }
 

@@ -14,15 +14,15 @@ use lunfs_api::ErrorKind;
 use lunfs_api::reply::JobKind;
 use lunfs_api::source::{Origin, StoredDisk};
 use lunfs_api::transfer::{Scratch, Version};
-use lunfs_api::watchlist::Routine;
+use lunfs_api::watchlist::{self, Expectation, Routine};
 use lunfs_cli::backup::Create;
 use lunfs_cli::backup::output::{Created, CreatedBackup};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{is_reply, require};
+use lunfs_client::failure::{is_reply, refusal, require};
 use lunfs_client::terminal::out::{errln, outln};
 use lunfs_client::terminal::size::Size;
-use lunfs_disks::expected::{Expectations, Limit, Outcome};
+use lunfs_disks::expected::{BACKUP_AGE_MAX, Expectations, Limit, Outcome, warn};
 use lunfs_mover::job::{self, Disks, Job};
 use lunfs_mover::plan::{BACKED_UP, REPLICATED, digest, id_of};
 use lunfs_mover::promotion::{common_snapshot, latest};
@@ -35,6 +35,7 @@ use lunfs_operations::paths::shares_volume;
 use lunfs_operations::source::{Instant, Source};
 use lunfs_operations::stored::Stored;
 use lunfs_operations::subjects::{Subject, Subjects};
+use lunfs_operations::{upkeep, vm_files};
 use lunfs_paths::series;
 use lunfs_restic::format::{BlobKind, Node, Snapshot};
 use lunfs_restic::id::{Id, random};
@@ -45,14 +46,17 @@ use lunfs_restic::writer::{Files, Writer};
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::text::decode;
 
-use crate::catalogue::{Backup, Catalogue, Place, place, series_of};
+use crate::catalogue::{Backup, Catalogue, FROZEN, Place, VM, place, series_of};
 use crate::chunks::{Chunks, Parent};
-use crate::manifest::{Layout, MANIFEST, Manifest, Proof, chunk_for, map_of, map_path};
+use crate::manifest::{Layout, MANIFEST, Manifest, Proof, chunk_for, content, map_of, map_path};
 use crate::settings::Settings;
-use crate::{damage, pin, retention};
+use crate::{anchored, damage, pin, retention, variables};
 
 /// The snapshot of a series that has had no backup for this long is deleted by another one.
 const ABANDONED_MS: u64 = 45 * 24 * 3_600_000;
+
+/// The nightly runs of all machines lie within this time.
+const NIGHT_MS: u64 = 6 * 3_600_000;
 
 /// The result of one backup.
 #[derive(Default)]
@@ -65,6 +69,41 @@ struct Made {
     points: Vec<PathBuf>,
     /// Why its guest may still be frozen.
     stuck: Option<anyhow::Error>,
+    /// Why it lacks drives.
+    lacks: Vec<String>,
+}
+
+/// Brings the expectations up to date. The backups matter more, so a failure stops none.
+fn expect(
+    settings: &Settings,
+    options: &Create,
+    subjects: &Subjects,
+    lists: &mut Expectations,
+) -> Result<()> {
+    let location = settings.location();
+    let saved = variables::saved_location().unwrap_or_default();
+    if let Some(saved) = &saved {
+        // Otherwise a run for another repository would take over what the timer expects.
+        warn(upkeep::expect_backups(saved));
+        *lists = Expectations::read();
+    }
+    let is_watched = options.nightly && saved.is_none_or(|saved| saved == location);
+    let default = if is_watched { Limit::Default(BACKUP_AGE_MAX) } else { Limit::Unchanged };
+    subjects.expect(lists, Limit::given_or(options.monitor, default))
+}
+
+/// Begins the attempt for a VM, unless another machine is at it, or has taken it this night.
+fn claim(key: &watchlist::Subject, host: &str) -> bool {
+    let mut lists = Expectations::read();
+    let is_done = |last: &Expectation| last.host != host && last.error.is_none();
+    let mut since = u64::MAX;
+    if lists.of_subject(key).iter().any(is_done) {
+        since = lunfs_sys::now_ms().saturating_sub(NIGHT_MS);
+    }
+    let begun = lists.begin(std::slice::from_ref(key), Some(since));
+    let is_taken = begun.is_ok() && lists.left_out(key).is_some();
+    warn(begun);
+    !is_taken
 }
 
 /// Makes each backup, even if another one fails.
@@ -74,12 +113,18 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     let keys = Vec::from_iter(subjects.all.iter().map(|subject| subjects.key(subject)));
     let mut lists = Expectations::read();
     // The backups matter more than their record.
-    let expected = subjects.expect(&mut lists, Limit::given_or(options.monitor, Limit::Unchanged));
-    lunfs_disks::expected::warn(lists.begin(&keys, None));
+    let expected = expect(settings, options, &subjects, &mut lists);
+    // Each machine has a nightly run. The first that reaches a stopped VM takes it.
+    let host_of = |subject: &Subject| options.nightly.then(|| subject.host_if_shared()).flatten();
+    let hosts = Vec::from_iter(subjects.all.iter().map(host_of));
+    let own = keys.iter().zip(&hosts).filter(|(_, host)| host.is_none());
+    warn(lists.begin(&Vec::from_iter(own.map(|(key, _)| key.clone())), None));
+    let mut ended = 0;
     let mut made = Vec::new();
     let mover =
         job::Options { makes_way: Some(daemons.makes_way.clone()), ..options.rate.options() };
     let mut all = || {
+        variables::ensure_mounted(&settings.location())?;
         let repository = settings.open()?;
         settings.locked(&repository, |lock| {
             let (catalogue, index) = (&Catalogue::load(&repository)?, &damage::index(&repository)?);
@@ -91,11 +136,16 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
                 lock,
                 catalogue,
             };
-            for (subject, key) in subjects.all.iter().zip(&keys) {
-                let (one, outcome) = run.one(subject, &mut daemons)?;
-                lunfs_disks::expected::warn(lists.end(key, &outcome));
-                made.push(one);
-                made.last().filter(|_| !settings.options.json).inspect(|last| last.print());
+            for ((subject, key), host) in subjects.all.iter().zip(&keys).zip(&hosts) {
+                if host.as_ref().is_none_or(|host| claim(key, host)) {
+                    let (one, outcome) = run.one(subject, &mut daemons)?;
+                    warn(lists.end(key, &outcome));
+                    if !settings.options.json {
+                        one.print();
+                    }
+                    made.push(one);
+                }
+                ended += 1;
             }
             damage::remember(index);
             Ok(())
@@ -103,9 +153,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     };
     if let Err(error) = all() {
         let outcome = Err(format!("{error:#}"));
-        keys[made.len()..]
-            .iter()
-            .for_each(|key| lunfs_disks::expected::warn(lists.end(key, &outcome)));
+        keys[ended..].iter().for_each(|key| warn(lists.end(key, &outcome)));
         return Err(error);
     }
     settings.print(&Created { backups: made.iter().map(Made::to_row).collect() }, "");
@@ -183,6 +231,9 @@ impl Run<'_> {
             let index = &damage::index(self.index.repository)?;
             (made, result) = Run { index, ..*self }.attempt(subject);
         }
+        if result.is_ok() && !made.lacks.is_empty() {
+            result = Err(refusal!(Failed, "{}", made.lacks.join("; ")));
+        }
         if let Some(error) = result.err().or(made.stuck.take()) {
             errln!("{name}: {error:#}");
             made.row.error = Some(format!("{error:#}"));
@@ -210,10 +261,12 @@ impl Run<'_> {
             format!("{BACKED_UP}{}-", &user[..8])
         };
         let snapshot = format!("{}{}", prefix_of(&made.row.name), Id(random()).short());
-        // An error costs only the warning.
-        if shares_volume(&self.index.repository.shown, &source.disks).unwrap_or(false) {
-            errln!("{}: the repository is on its volume, and would be lost too", made.row.name);
-        }
+        require!(
+            !shares_volume(&self.index.repository.shown, &source.disks)?,
+            Invalid,
+            "the repository is on its volume, and would be lost with it: move the repository to a \
+             NAS, a server or another LUN"
+        );
         let (name, owner) = (&made.row.name.clone(), &source.owner()?);
         let series = &self.catalogue.continued(
             name,
@@ -289,10 +342,24 @@ impl Making<'_> {
         let round = self.parent.as_ref().map_or(0, |(_, manifest)| manifest.round.wrapping_add(1));
         let mut manifest =
             Manifest { version: 1, round, is_frozen: self.made.row.frozen, ..Manifest::default() };
+        let mut disks = Vec::new();
         for ((disk, given), (name, _)) in source.disks.iter().zip(&source.names).zip(&held) {
-            let (mut stored, Layout { node, ids, chunk, .. }) = self
-                .disk(disk, &disk.version(name)?, round)
-                .with_context(|| format!("cannot back up {}", disk.shown()))?;
+            let read = self.disk(disk, &disk.version(name)?, round);
+            disks.push((given, read.with_context(|| format!("cannot back up {}", disk.shown()))?));
+        }
+        let mut lacking = source.extras.lacking.clone();
+        for (label, disk, given) in &source.extras.anchored {
+            match anchored::read(disk, &self.writer, &self.job.pace) {
+                Ok(read) => disks.push((given, read)),
+                Err(why) => drop(lacking.insert(label.clone(), format!("{why:#}"))),
+            }
+        }
+        for (label, why) in lacking {
+            let cure = vm_files::exclusion(&self.made.row.name, &label);
+            self.made.lacks.push(format!("the backup lacks the drive {label}: {why}; {cure}"));
+            manifest.lacks.push(label);
+        }
+        for (given, (mut stored, Layout { node, ids, chunk, .. })) in disks {
             stored.path.clone_from(&given.path);
             stored.named.clone_from(&given.named);
             stored.pooled.clone_from(&given.pooled);
@@ -305,6 +372,9 @@ impl Making<'_> {
             manifest.disks.push(stored);
         }
         if let Some(definition) = &instant.definition {
+            let tags = next.tags.get_or_insert_default();
+            tags.push(format!("{FROZEN}{}", instant.is_frozen));
+            tags.extend(source.vm.iter().flat_map(|vm| &vm.uuid).map(|uuid| format!("{VM}{uuid}")));
             manifest.vmid = definition.vmid;
             manifest.nvram = instant.nvram;
             manifest.domain = definition.vmid.is_none().then(|| definition.name.clone());
@@ -447,7 +517,8 @@ impl Making<'_> {
             .and_then(|source| Some(pin::recorded(index, &source).ok()?.ids));
         let whole = || chunks.whole(&of_source.unwrap_or_default());
         let ids = changed.flatten().map_or_else(whole, Ok)?;
-        let node = Node { size, content: Some(chunks.content(ids.clone())?), ..Node::default() };
+        let node =
+            Node { size, content: Some(content(writer, chunk, ids.clone())?), ..Node::default() };
         let stored = Stored { version: id_of(&lineage, version), ..Stored::default() };
         Ok((stored, Layout { node, ids, chunk, proof: Proof::Whole }))
     }

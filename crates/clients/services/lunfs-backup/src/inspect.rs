@@ -8,7 +8,7 @@ use lunfs_cli::backup::output::{ListedBackup, Listing, Verified, VerifiedBackup}
 use lunfs_cli::backup::{List, Verify};
 use lunfs_cli::transfer::Rate;
 use lunfs_client::failure::require;
-use lunfs_client::terminal::out::{errln, outln};
+use lunfs_client::terminal::out::{errln, outln, yes_or_no};
 use lunfs_client::terminal::table::Table;
 use lunfs_mover::job::StepProgress;
 use lunfs_mover::pipeline;
@@ -39,9 +39,10 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
         time: backup.time.to_string(),
         disks: backup.disks().map(Into::into).collect(),
         series: backup.series.clone(),
+        frozen: backup.is_frozen(),
     };
     let listing = Listing { backups: all.clone().map(row).collect() };
-    let mut table = Table::new(&["ID", "time", ">disks", "name"]);
+    let mut table = Table::new(&["ID", "time", ">disks", "frozen", "name"]);
     for backup @ Backup { id, name, time, series, .. } in all {
         let remark = match (backup.pin(), series) {
             (Some((disk, _)), _) if *pins => format!(", made for the disk that was then {disk}"),
@@ -49,7 +50,13 @@ pub fn list(settings: &Settings, List { name, pins }: &List) -> Result<()> {
             _ => String::new(),
         };
         let disks = backup.disks().count();
-        table.add(&[&id.short(), &format!("{time:.0}"), &disks, &format!("{name}{remark}")]);
+        table.add(&[
+            &id.short(),
+            &format!("{time:.0}"),
+            &disks,
+            &yes_or_no(backup.is_frozen()),
+            &format!("{name}{remark}"),
+        ]);
     }
     settings.print(&listing, &table.lines().join("\n"));
     require!(catalogue.unread == 0, Failed, "the list is incomplete");

@@ -4,37 +4,44 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `env_file`, `manifest` | shell syntax; the contents of a backup |
+//! | `manifest` | the contents of a backup |
 //! | `variables`, `spellings` | repositories; the series of one disk in a pool |
-//! | `chunks`, `catalogue` | what is read; backups |
+//! | `chunks`, `anchored`, `catalogue` | what is read of a snapshot; of an anchored disk; backups |
 //! | `monitor` | the findings for `status` |
 //! | `settings`, `restored_vm` | the options of all commands; a restored VM of Proxmox VE |
 //! | `pin`, `damage` | a backup as the source of a disk; packs that must not be relied on |
 //! | `watch` | whether those sources are safe |
-//! | `retention` | removing old backups |
-//! | `create`, `restore`, `inspect`, `supply`, `archive`, `mend` | commands |
+//! | `retention`, `restored_disks` | removing old backups; writing the disks of one |
+//! | `init`, `create`, `exclude`, `restore`, `inspect`, `supply`, `archive`, `mend` | commands |
+//! | `guest_files` | files of a guest, through libguestfs |
+//! | `vm_restore` | `lunfs vm restore` |
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod anchored;
 mod archive;
 mod catalogue;
 mod chunks;
 mod create;
 mod damage;
-mod env_file;
+mod exclude;
+mod guest_files;
+mod init;
 mod inspect;
 mod manifest;
 mod mend;
 mod monitor;
 mod pin;
 mod restore;
+mod restored_disks;
 mod restored_vm;
 mod retention;
 mod settings;
 mod spellings;
 mod supply;
 mod variables;
+mod vm_restore;
 mod watch;
 
 use std::process::ExitCode;
@@ -42,8 +49,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use lunfs_api::reply::JobKind;
-use lunfs_cli::backup::output::Initialised;
-use lunfs_cli::backup::{Arguments, Command, Init};
+use lunfs_cli::backup::{Arguments, Command, VmArguments, VmCommand};
 use lunfs_cli::program;
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out;
@@ -51,7 +57,6 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::settings::Settings;
-use crate::variables::FILE;
 
 /// Removes this process's locks before a signal ends it: they would keep restic from pruning.
 fn handle_signals() -> Result<()> {
@@ -77,7 +82,21 @@ fn start(Arguments { common, command }: Arguments) -> Result<ExitCode> {
     if let Some(code) = detached {
         return Ok(code);
     }
-    run(&Settings::new(common), &command)?;
+    run(&Settings::new(common), &command).and_then(|()| succeed())
+}
+
+fn restore_vm(VmArguments { common, command }: VmArguments) -> Result<ExitCode> {
+    let VmCommand::Restore(options) = &command;
+    if let Some(code) = options.waiting.detach(JobKind::Restore, common.json)? {
+        return Ok(code);
+    }
+    handle_signals()?;
+    // This machine may not have seen its pools yet.
+    lunfs_paths::pool::all()?;
+    vm_restore::run(&Settings::new(common), options).and_then(|()| succeed())
+}
+
+fn succeed() -> Result<ExitCode> {
     require!(!out::has_failed(), Failed, "the work is done, but its output is incomplete");
     Ok(ExitCode::SUCCESS)
 }
@@ -89,25 +108,9 @@ fn run(settings: &Settings, command: &Command) -> Result<()> {
         lunfs_paths::pool::all()?;
     }
     match command {
-        Command::Init(Init { save }) => {
-            let repository = if *save { settings.create_and_save()? } else { settings.create()? };
-            let text = match save {
-                true => format!(
-                    "{} is a repository. Only {FILE} has its password: keep a copy of that in a \
-                     safe place, and copy it to the other machines",
-                    repository.shown
-                ),
-                false => {
-                    format!(
-                        "{} is a repository; keep its password elsewhere, too",
-                        repository.shown
-                    )
-                }
-            };
-            settings.print(&Initialised { id: repository.config.id.to_string() }, &text);
-            Ok(())
-        }
+        Command::Init(options) => init::run(settings, options),
         Command::Create(options) => create::run(settings, options),
+        Command::Exclude(options) => exclude::run(settings, options),
         Command::List(options) => inspect::list(settings, options),
         Command::Verify(options) => inspect::verify(settings, options),
         Command::Restore(options) => restore::run(settings, options),
@@ -122,5 +125,12 @@ fn run(settings: &Settings, command: &Command) -> Result<()> {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    program::finish(start(program::arguments(&Vec::from_iter(std::env::args_os()))))
+    if let Some(code) = lunfs_vm::still::keep_if_asked() {
+        return code;
+    }
+    let argv = Vec::from_iter(std::env::args_os());
+    if argv.get(1).is_some_and(|word| word == "vm") {
+        return program::finish(restore_vm(program::arguments(&argv[1..])));
+    }
+    program::finish(start(program::arguments(&argv)))
 }

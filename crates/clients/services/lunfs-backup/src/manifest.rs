@@ -14,6 +14,7 @@ use lunfs_restic::format::{BlobKind, Node};
 use lunfs_restic::id::Id;
 use lunfs_restic::index::Index;
 use lunfs_restic::repository::{Damage, is_damage};
+use lunfs_restic::writer::Writer;
 use lunfs_sys::text::decode;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,8 @@ pub struct Manifest {
     pub files: BTreeMap<String, Id>,
     /// The tags for a new pin. 0.4.0 stores none.
     pub tags: Vec<String>,
+    /// The drives that its VM wrote, and that it lacks although no person has excluded them.
+    pub lacks: Vec<String>,
 }
 
 impl Manifest {
@@ -73,6 +76,20 @@ pub fn chunk_for(size: u64) -> Result<u64> {
 /// The hash of this many zeroes.
 pub fn zeroes(len: u64) -> Id {
     Id::of(&vec![0; len as usize])
+}
+
+/// The blobs of a disk's file: its chunks, of which the first one of zeroes is split.
+pub fn content(writer: &Writer<'_>, chunk: u64, mut ids: Vec<Id>) -> Result<Vec<Id>> {
+    let zero = zeroes(chunk);
+    let bytes = vec![0; chunk as usize];
+    if let Some(at) = ids.iter().position(|id| *id == zero) {
+        let part = writer.add(BlobKind::Data, &bytes[..SPARSE])?;
+        ids.splice(at..=at, vec![part; bytes.len() / SPARSE]);
+    }
+    if ids.contains(&zero) {
+        writer.add(BlobKind::Data, &bytes)?;
+    }
+    Ok(ids)
 }
 
 /// The hashes of a disk's chunks as the contents of a file.

@@ -88,6 +88,12 @@ pub fn compared_catalogue(repository: &Repository) -> Result<Catalogue> {
         missing.remove(&backup.name);
     }
     missing.retain(|name| !catalogue.backups.iter().any(catalogue.is_of(name)));
+    // A VM may have had another name.
+    for expected in lists.lists().iter().flat_map(|(_, list)| &list.expected) {
+        if catalogue.backups.iter().any(|backup| backup.is_of_vm(&expected.subject.uuid)) {
+            missing.remove(&expected.subject.name);
+        }
+    }
     let lost = |name: &String| loss(location, name, format!("{location} has no backup of {name}"));
     let is_examined = |old: &Finding| {
         lists.unreadable.is_empty() || catalogue.backups.iter().any(catalogue.is_of(&old.name))

@@ -37,6 +37,8 @@ pub struct RestoredVm<'a> {
     task: String,
     /// Tells the guest that it has gone back in time.
     generation: u128,
+    /// It gets an identity of its own, and its NICs are down.
+    pub is_stranger: bool,
 }
 
 struct NewDisk {
@@ -78,7 +80,16 @@ impl<'a> RestoredVm<'a> {
         }
         let task = format!("{TASK}{}", backup.short());
         let generation = u128::from_be_bytes(random());
-        let vm = RestoredVm { vmid, old_vmid, definition, config, disks, task, generation };
+        let vm = RestoredVm {
+            vmid,
+            old_vmid,
+            definition,
+            config,
+            disks,
+            task,
+            generation,
+            is_stranger: false,
+        };
         // Before any directory is created for it.
         vm.is_reserved().map(|_| Some(vm))
     }
@@ -116,8 +127,8 @@ impl<'a> RestoredVm<'a> {
             ),
             // Removing that guest would also delete its drives that no backup holds.
             _ => format!(
-                "Proxmox VE has a guest {vmid}, and nothing is overwritten: give another --vmid, \
-                 which restores the VM beside that one"
+                "Proxmox VE has a guest {vmid}, and nothing is overwritten: give another ID, or \
+                 return that guest to its own backup with `lunfs vm restore`"
             ),
         };
         refuse!(Exists, "{why}")
@@ -127,12 +138,17 @@ impl<'a> RestoredVm<'a> {
     fn with_disks(&self, targets: &[(&Stored, &Disk)]) -> NewVm {
         let keys = targets.iter().filter_map(|(stored, _)| stored.named.clone());
         let volumes = &keys.map(|key| (key.clone(), self.disks[&*key].volume.clone())).collect();
-        let copy = VmCopy { vmid: self.vmid, volumes, generation: self.generation };
+        let is_beside = self.vmid != self.old_vmid;
+        let copy = VmCopy { vmid: self.vmid, volumes, generation: self.generation, is_beside };
+        let mut definition = self.config.of_copy(&copy);
+        if self.is_stranger {
+            definition = Config(&definition).of_stranger(|| u128::from_be_bytes(random()));
+        }
         NewVm {
             attachment: None,
             name: proxmox::name_of(self.vmid),
             task: self.task.clone(),
-            definition: self.config.of_copy(&copy),
+            definition,
             new_drives: Vec::new(),
         }
     }
@@ -167,7 +183,7 @@ impl<'a> RestoredVm<'a> {
         let vmid = self.vmid;
         let defined = lunfs_vm::install(&self.with_disks(targets), Identity::New, None);
         defined.with_context(|| format!("the disks are complete, but the VM {vmid} is locked"))?;
-        if vmid != self.old_vmid {
+        if vmid != self.old_vmid && !self.is_stranger {
             let old = self.old_vmid;
             errln!("the VM {vmid} has the MAC addresses of {old}: keep the two off one network");
         }

@@ -15,6 +15,7 @@ use lunfs_api::backup::Code;
 use lunfs_api::transfer::History;
 use lunfs_cli::backup::Prune;
 use lunfs_cli::backup::output::Pruned;
+use lunfs_cli::env_file;
 use lunfs_client::background;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{if_found, require};
@@ -34,7 +35,7 @@ use serde::Deserialize;
 use crate::catalogue::{Backup, Catalogue, SERIES};
 use crate::settings::Settings;
 use crate::variables::{FILE, REPOSITORY, Variables};
-use crate::{damage, env_file, monitor, watch};
+use crate::{damage, monitor, watch};
 
 const KEEP: &str = "LUNFS_KEEP";
 const EXAMPLE: &str = "LUNFS_KEEP='--keep-daily 14 --keep-monthly 12'";
@@ -106,7 +107,7 @@ fn restic(settings: &Settings, verb: &[&str], more: &[String]) -> Result<Vec<u8>
             .map(|word| word.rsplit_once('@').map_or(word, |(_, host)| host));
         let said = Vec::from_iter(words.take(80)).join(" ");
         let waits =
-            said.contains("already locked") && began.elapsed() < settings.options.retry_lock;
+            said.contains("already locked") && began.elapsed() < settings.options.access.retry_lock;
         require!(
             waits,
             Failed,

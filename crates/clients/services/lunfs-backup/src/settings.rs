@@ -1,11 +1,5 @@
 //! The options of all commands. No secret comes from the command line.
 
-use std::ffi::OsString;
-use std::fs;
-use std::io::Write as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
@@ -15,12 +9,10 @@ use lunfs_client::terminal::out::{self, outln};
 use lunfs_restic::backend::Location;
 use lunfs_restic::lock::{self, Held};
 use lunfs_restic::repository::Repository;
-use lunfs_sys::random_bytes;
-use lunfs_sys::text::hex;
 use serde::Serialize;
 
 use crate::monitor;
-use crate::variables::{FILE, Open, PASSWORD, REPOSITORY, Variables, is_wrong_password};
+use crate::variables::{self, Open, PASSWORD, REPOSITORY, Variables, is_wrong_password};
 
 /// The options of all commands, and the variables that complete them.
 pub struct Settings {
@@ -37,45 +29,8 @@ impl Settings {
 
     /// Creates the repository.
     pub fn create(&self) -> Result<Repository> {
+        variables::ensure_mounted(&self.variables()?.location())?;
         self.connect(Repository::create)
-    }
-
-    /// Writes this machine's settings with a new password, and creates the repository.
-    pub fn create_and_save(&self) -> Result<Repository> {
-        let location = self.options.repo.as_deref().context("--save needs --repo")?;
-        let is_directory = location.starts_with('/') && !location.contains(['\'', '\n']);
-        require!(
-            is_directory,
-            Invalid,
-            "--save needs the absolute path of a directory; for a server, write {FILE} yourself"
-        );
-        let is_given = |(name, _): (OsString, _)| name.as_bytes().starts_with(PASSWORD.as_bytes());
-        require!(
-            self.options.password_file.is_none() && !std::env::vars_os().any(is_given),
-            Invalid,
-            "--save makes the password itself, so give none"
-        );
-        let text =
-            format!("{REPOSITORY}='{location}'\n{PASSWORD}={}\n", hex(&random_bytes::<24>()));
-        let dir = Path::new(FILE).with_file_name("");
-        fs::create_dir_all(&dir)?;
-        require!(
-            !Path::new(FILE).try_exists()?,
-            Exists,
-            "{FILE} has the password of a repository already; nothing was done"
-        );
-        let file = fs::File::options().write(true).create_new(true).mode(0o600).open(FILE);
-        let mut file = file.with_context(|| format!("cannot create {FILE}; nothing was done"))?;
-        // First: after a crash in between, no repository has a password that nobody knows.
-        file.write_all(text.as_bytes())?;
-        file.sync_all().and_then(|()| fs::File::open(dir)?.sync_all())?;
-        let has_repository = || Path::new(location).join("config").try_exists();
-        let was_there = has_repository();
-        self.create().inspect_err(|_| {
-            if matches!((was_there, has_repository()), (Ok(true), _) | (_, Ok(false))) {
-                drop(fs::remove_file(FILE));
-            }
-        })
     }
 
     /// Opens the repository, and tells `status` whether it is there.
@@ -94,7 +49,7 @@ impl Settings {
         repository: &Repository,
         work: impl FnOnce(&Held<'_>) -> Result<T>,
     ) -> Result<T> {
-        lock::shared(repository, self.options.retry_lock, work)
+        lock::shared(repository, self.options.access.retry_lock, work)
     }
 
     /// Runs `work` under a shared lock, or with `no_lock` without one, as a full or read-only
@@ -117,22 +72,29 @@ impl Settings {
         if let Some(known) = self.variables.get() {
             return Ok(known.clone());
         }
-        let location = self.options.repo.as_deref().map(Location::parse).transpose()?;
+        self.given()?.before_defaults().map(|all| self.variables.get_or_init(|| all).clone())
+    }
+
+    /// Those of the command line.
+    pub fn given(&self) -> Result<Variables> {
+        let location = self.options.access.repo.as_deref().map(Location::parse).transpose()?;
         require!(
             !matches!(location, Some(Location::Rest { login: Some(_), .. })),
             Invalid,
             "all users can read a command line: put this location into RESTIC_REPOSITORY"
         );
         let given = [
-            (REPOSITORY.into(), self.options.repo.clone()),
+            (REPOSITORY.into(), self.options.access.repo.clone()),
             (
                 format!("{PASSWORD}_FILE"),
-                self.options.password_file.as_ref().map(|path| path.to_string_lossy().into()),
+                self.options
+                    .access
+                    .password_file
+                    .as_ref()
+                    .map(|path| path.to_string_lossy().into()),
             ),
         ];
-        let given =
-            Variables(given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect());
-        given.before_defaults().map(|all| self.variables.get_or_init(|| all).clone())
+        Ok(Variables(given.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()))
     }
 
     /// The location of the repository without its secrets, also if that cannot be opened. Empty if
@@ -142,7 +104,7 @@ impl Settings {
     }
 
     fn connect(&self, open: Open) -> Result<Repository> {
-        self.variables()?.connect(open, self.options.timeout)
+        self.variables()?.connect(open, self.options.access.timeout)
     }
 
     /// Prints a result as JSON, or else its text, if any.

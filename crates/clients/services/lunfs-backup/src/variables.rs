@@ -10,8 +10,11 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, Result};
+use lunfs_cli::env_file::{self, Parsed};
 use lunfs_client::failure::require;
+use lunfs_client::fstab;
 use lunfs_client::terminal::out::errln;
+use lunfs_paths::resolve;
 use lunfs_restic::backend::{Access, Location};
 use lunfs_restic::format::BlobKind;
 use lunfs_restic::id::Id;
@@ -19,10 +22,8 @@ use lunfs_restic::index::Index;
 use lunfs_restic::repository::{Repository, WRONG_PASSWORD};
 use serde::{Deserialize, Serialize};
 
-use crate::env_file::{self, Parsed};
-
 /// Variables, for the timer and for commands.
-pub const FILE: &str = "/etc/lunfs/backup.env";
+pub const FILE: &str = env_file::BACKUP;
 /// Further files like [`FILE`], one for each repository.
 const MORE: &str = "/etc/lunfs/sources.d";
 /// The location.
@@ -30,7 +31,7 @@ pub const REPOSITORY: &str = "RESTIC_REPOSITORY";
 /// The password.
 pub const PASSWORD: &str = "RESTIC_PASSWORD";
 /// What 0.4.0 has taken for the password, and may have created the repository with.
-const FORMER: &str = "RESTIC_PASSWORD_FORMER";
+pub const FORMER: &str = "RESTIC_PASSWORD_FORMER";
 /// For one attempt at a request, which a guest may wait for.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -57,15 +58,12 @@ fn read_secrets(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn parsed(path: &Path) -> Result<Parsed> {
-    let read = || match read_secrets(path) {
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(Parsed::default()),
-        bytes => anyhow::Ok(env_file::parse(&bytes?)?),
-    };
-    read().with_context(|| format!("cannot read {}", path.display()))
+    env_file::read(path, read_secrets)
 }
 
 impl From<Parsed> for Variables {
     fn from(Parsed { mut values, mut literals, .. }: Parsed) -> Variables {
+        values.retain(|name, _| env_file::is_known(name));
         values.extend(literals.remove(PASSWORD).map(|literal| (FORMER.into(), literal)));
         Variables(values)
     }
@@ -84,14 +82,16 @@ impl Variables {
     pub fn before_defaults(self) -> Result<Variables> {
         let file = parsed(Path::new(FILE))?;
         file.doubts.iter().for_each(|doubt| errln!("{FILE}: {doubt}"));
+        self.before_environment().before(file.into()).resolved(Path::new(""))
+    }
+
+    /// These, then those of the environment.
+    pub fn before_environment(self) -> Variables {
         let own = env::vars_os().filter_map(|(name, value)| {
             let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
-            // systemd has read the same line in its own way.
-            let is_misread =
-                file.literals.get(&name) == Some(&value) && file.values.get(&name) != Some(&value);
-            (env_file::is_known(&name) && !value.is_empty() && !is_misread).then_some((name, value))
+            (env_file::is_known(&name) && !value.is_empty()).then_some((name, value))
         });
-        self.before(Variables(own.collect())).before(file.into()).resolved(Path::new(""))
+        self.before(Variables(own.collect()))
     }
 
     /// Any form of a setting here precedes all in `others`.
@@ -106,7 +106,7 @@ impl Variables {
     }
 
     /// Fetches location and password, and makes a directory absolute.
-    fn resolved(self, base: &Path) -> Result<Variables> {
+    pub fn resolved(self, base: &Path) -> Result<Variables> {
         let Variables(mut all) = self;
         for name in [REPOSITORY, PASSWORD] {
             if let Some(path) = all.remove(&format!("{name}_FILE")) {
@@ -180,6 +180,42 @@ pub fn as_target(name: &str) -> String {
 /// Whether a repository is there, but has no key for the password.
 pub fn is_wrong_password(why: &anyhow::Error) -> bool {
     why.to_string().starts_with(WRONG_PASSWORD)
+}
+
+/// The variables of [`FILE`] alone.
+pub fn saved() -> Result<Variables> {
+    Variables::from(parsed(Path::new(FILE))?).resolved(Path::new("/"))
+}
+
+/// The location in [`FILE`], without its secrets. `None`: this machine has no repository.
+pub fn saved_location() -> Result<Option<String>> {
+    let Variables(mut all) = parsed(Path::new(FILE))?.into();
+    if all.keys().all(|name| !name.starts_with(REPOSITORY)) {
+        return Ok(None);
+    }
+    // Its command might ask a person.
+    all.retain(|name, _| !name.starts_with(PASSWORD));
+    all.insert(PASSWORD.into(), String::new());
+    Ok(Some(Variables(all).resolved(Path::new("/"))?.location()))
+}
+
+/// Fails if a repository is a directory below a mount point that lacks its file system.
+pub fn ensure_mounted(location: &str) -> Result<()> {
+    if !location.starts_with('/') {
+        return Ok(());
+    }
+    let path = resolve::without_links(location.as_ref())?;
+    let mounts = lunfs_sys::mounts()?;
+    for point in fstab::mount_points()? {
+        let point = resolve::without_links(&point)?;
+        require!(
+            !path.starts_with(&point) || mounts.iter().any(|mount| mount.point == point),
+            Failed,
+            "{} is not mounted, so the backups would be lost with this machine: mount it",
+            point.display()
+        );
+    }
+    Ok(())
 }
 
 /// Says how to make a repository known to a machine.

@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`name`], [`help`] | the parsers of names; groups of commands, and examples |
+//! | [`env_file`] | the settings of the timers |
 //! | [`waiting`] | `--no-wait` |
 //! | [`transfer`], [`program`] | the options of the mover; the start and the end of `main` |
 //! | [`selection`], [`replicate`], [`vm`], [`vm_output`] | those of the commands on VMs |
@@ -16,6 +17,7 @@
 
 pub mod backup;
 pub mod consent;
+pub mod env_file;
 pub mod help;
 pub mod name;
 pub mod program;

@@ -59,14 +59,7 @@ record! {
         pub disks: Vec<String>,
         /// Why it can only be deleted, or null.
         pub defect: Option<String>,
-    }
-
-    /// The output of `vm snapshot create`.
-    pub struct TakenSnapshot {
-        /// The snapshot.
-        #[key(flatten)]
-        pub snapshot: VmSnapshot,
-        /// The guest's file systems were frozen.
+        /// The guest's file systems are known to have been frozen for it.
         pub frozen: bool,
     }
 
@@ -84,6 +77,24 @@ record! {
     pub struct VmSnapshots {
         /// The oldest first.
         pub snapshots: Vec<VmSnapshot>,
+    }
+
+    /// The output of `vm restore`.
+    pub struct RestoredVm {
+        /// The name of the domain, or `vm/ID`.
+        pub name: String,
+        /// The ID of the backup.
+        pub backup: String,
+        /// Its disks that the backup has; with --file, none.
+        #[each("an absolute path")]
+        pub disks: Vec<String>,
+        /// The snapshot that has its state before the restore, or null.
+        pub snapshot: Option<String>,
+        /// The disks that it has lost, and that stay on their volumes.
+        #[each("an absolute path")]
+        pub detached: Vec<String>,
+        /// With --file: the new directory that has the files; otherwise null.
+        pub directory: Option<String>,
     }
 
     /// The output of `vm clone`.

@@ -111,7 +111,7 @@ impl ExpectedRow {
 
     /// What is wrong with it, on the mount at `point`.
     pub(crate) fn problem(&self, point: &str, now_ms: u64) -> Option<Problem> {
-        let Subject { kind, name, target, .. } = &self.subject;
+        let Subject { kind, name, target, uuid } = &self.subject;
         let ([failed, overdue], remedy) = match kind {
             Routine::Backup => (["backup_failed", "backup_overdue"], retry("backup")),
             Routine::Scrub => (["scrub_failed", "scrub_overdue"], retry("scrub")),
@@ -133,7 +133,11 @@ impl ExpectedRow {
             true => advice!("lunfs expect remove {} {}", kind, name),
             false => advice!("lunfs expect remove {} {} --to {}", kind, name, target),
         };
-        let advice = format!("{remedy}. If it is no longer wanted, run {remove}");
+        let mut advice = format!("{remedy}. If it is no longer wanted, run {remove}");
+        if *kind == Routine::Backup && !uuid.is_empty() {
+            let exclude = advice!("lunfs backup exclude {}", name);
+            advice += &format!(", or {exclude} if the VM needs no backups at all");
+        }
         Some(Level::Warning.problem(code, what, advice).about(&work))
     }
 }

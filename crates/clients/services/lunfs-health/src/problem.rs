@@ -108,6 +108,7 @@ record! {
         /// `scrub_metadata`, `scrub_failed`, `scrub_overdue`, `repaired`, `damaged`; backups:
         /// `backup_failed`, `backup_overdue`, `backup_damaged`, `backup_lost`, `retention_failed`,
         /// `guest_held`, `archive_unreadable`, `archive_unchecked`, `pin_lost`, `pin_renewed`,
+        /// `settings_invalid`,
         /// `pin_unused`;
         /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
         /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`,

@@ -55,6 +55,11 @@ record! {
         /// The time of its last good backup, since 1970; null if none is known.
         #[unit(ms)]
         pub last_backup_ms: Option<u64>,
+        /// A person has excluded it from backups.
+        pub backup_excluded: bool,
+        /// The drives that a person has excluded from them.
+        #[each("the name of a drive")]
+        pub excluded_drives: Vec<String>,
         /// Its replication is expected.
         pub has_replica: bool,
         /// The time of its last good replica, since 1970; null if none is known.
@@ -267,6 +272,8 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
         let own = all[0].vm;
         if let Some((_, record)) = survey.record(&own.uuid) {
             row.ha |= record.is_under_ha();
+            row.backup_excluded = record.is_excluded;
+            row.excluded_drives = record.excluded_drives.keys().cloned().collect();
             row.attention.extend(remarks_on(record));
         }
         // virt-clone makes such a pair.

@@ -37,7 +37,9 @@ use lunfs_cli::vm::VmCommand;
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out;
 
+pub use self::saved_vm::SavedVm;
 pub use self::vm::info::details;
+pub use self::vm::restore;
 
 /// Runs a subcommand of `lunfs vm`.
 pub fn run_vm(command: &VmCommand, json: bool) -> Result<()> {

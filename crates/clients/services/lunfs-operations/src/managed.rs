@@ -18,6 +18,7 @@ use lunfs_paths::series;
 use lunfs_rules::advice;
 use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_rules::vm_record::{Phase, Standing};
+use lunfs_sys::text::{decode, encode};
 use lunfs_vm::libvirt::{self, Domain, Libvirt, Xml};
 use lunfs_vm::proxmox::{self, Proxmox, Task};
 use lunfs_vm::records::census::{self, Everyone};
@@ -44,7 +45,7 @@ pub enum Access {
 pub struct Managed {
     /// What its manager or its record says of it.
     pub vm: Vm,
-    /// The record of a domain. `None`: it writes no disk on a volume, or lacks one.
+    /// Its record. `None`: it writes no disk on a volume, or lacks one.
     pub entry: Option<Entry>,
     /// The volume that has its workload, if it is under HA and is opened for a change.
     pub ha: Option<Site>,
@@ -166,10 +167,7 @@ impl Managed {
         let vm = Vm::default();
         let mut managed = Managed { vm, entry: None, ha: None, lock, registry, standing: None };
         if proxmox::vmid_in(word).is_some() {
-            if access != Access::Read {
-                managed.lock = Lock::of_proxmox(word);
-            }
-            managed.vm = Proxmox.describe(word)?;
+            managed.open_proxmox(word, access)?;
             return Ok(managed);
         }
         let mut found = find_current(&managed.registry, word)?;
@@ -186,6 +184,22 @@ impl Managed {
             "another VM has just got the name {word}; nothing was done"
         );
         Ok(managed)
+    }
+
+    /// A VM of another node can only be read, and only while that has no volume mounted.
+    fn open_proxmox(&mut self, name: &str, access: Access) -> Result<()> {
+        if access != Access::Read {
+            self.lock = Lock::of_proxmox(name);
+        }
+        let (entries, _) = self.registry.all()?;
+        let entry = entries.into_iter().find(|entry| entry.record.vm.name == name);
+        let is_stranded = entry.as_ref().is_some_and(|it| !it.is_own() && !it.is_of_peer());
+        self.vm = match access {
+            Access::Read | Access::Hold if is_stranded => proxmox::describe_on_any_node(name)?,
+            _ => Proxmox.describe(name)?,
+        };
+        self.entry = entry.filter(|entry| entry.record.vm.uuid == self.uuid());
+        Ok(())
     }
 
     /// Returns the UUID whose lock it has asked for.
@@ -291,9 +305,43 @@ impl Managed {
         Ok(all)
     }
 
+    /// The disks that an instant restore has replaced, unless they are gone or in use again.
+    pub fn former_disks(&self) -> Result<Vec<Disk>> {
+        let mut all = Vec::new();
+        for path in self.entry.iter().flat_map(|entry| &entry.record.former_disks) {
+            let Some(real) = lunfs_vm::existing(decode(path).as_ref())? else { continue };
+            let disk = Disk::find(&real)?;
+            let is_drive = self.drives()?.iter().any(|(_, drive)| drive.shown() == disk.shown());
+            let is_foreign = owners::of(&real)?.is_some_and(|owner| owner != self.uuid());
+            if !is_drive && !is_foreign && disk.find_history()?.is_some() {
+                all.push(disk);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Notes that it is about to lose disks which have its snapshots.
+    pub fn add_former_disks(&self, disks: &[&Disk]) -> Result<()> {
+        let kept = self.former_disks()?;
+        let add = |entry: &mut Entry| {
+            entry.record.former_disks =
+                kept.iter().chain(disks.iter().copied()).map(Disk::shown).collect();
+            Ok(())
+        };
+        self.registry.update(self.uuid(), add).map(drop)
+    }
+
     /// Fails unless it is shut off on this machine, and HA leaves it so.
     pub fn ensure_stopped(&self) -> Result<()> {
         let name = &self.vm.name;
+        if self.vm.vmid.is_some() {
+            require!(
+                Proxmox.is_off(name)?,
+                Busy,
+                "{name} runs; nothing was done. Shut it down first"
+            );
+            return Ok(());
+        }
         self.ha.iter().try_for_each(|site| workloads::ensure_not_due(site, name))?;
         if let Some(entry) = self.entry.as_ref().filter(|it| it.record.is_saved && it.is_of_peer())
         {
@@ -342,6 +390,10 @@ impl Managed {
     /// loss there, and this one has a definition of it.
     pub fn ensure_whole_snapshot(&self, has_one_volume: bool) -> Result<()> {
         let Some(entry) = &self.entry else { return Ok(()) };
+        if self.vm.vmid.is_some() {
+            let needs_pause = self.vm.is_absent && !has_one_volume;
+            return if needs_pause { self.ensure_not_elsewhere() } else { Ok(()) };
+        }
         let is_drive = |path: &String| self.files().any(|file| file.path() == Some(path));
         if has_one_volume && entry.record.vm.disks.iter().all(is_drive) && self.copy()?.is_some() {
             return Ok(());
@@ -431,6 +483,11 @@ impl Others {
             true => Ok(Some("another VM")),
             false => Ok(None),
         }
+    }
+
+    /// Whether no other VM has this path in its definition, although the file may be missing.
+    pub fn is_unnamed(&self, path: &Path) -> bool {
+        self.everyone.except(&self.uuid).iter().all(|vm| !vm.files.contains(&encode(path)))
     }
 
     /// The machines whose libvirt has a definition of the VM.

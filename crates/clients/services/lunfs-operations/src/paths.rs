@@ -1,9 +1,9 @@
 //! The paths that name backups and repositories, whose files may be gone.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use lunfs_client::disk::{Disk, volume_of};
+use lunfs_client::disk::{Disk, each_disk, volume_of};
 use lunfs_client::failure::is_no_disk;
 use lunfs_paths::{resolve, series};
 use lunfs_sys::text::{decode, encode};
@@ -43,6 +43,18 @@ pub fn shares_volume(location: &str, disks: &[Disk]) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// Whether a repository is a directory on a volume that has any disk.
+pub fn is_beside_disks(location: &str) -> Result<bool> {
+    let dir = Path::new(location).ancestors().find(|above| above.is_absolute() && above.is_dir());
+    let Some(found) = dir.map_or(Ok(None), resolve::on_volume)? else { return Ok(false) };
+    let mut has_disks = false;
+    each_disk(&found.mount, &mut |_| {
+        has_disks = true;
+        Ok(())
+    })?;
+    Ok(has_disks)
 }
 
 #[cfg(test)]

@@ -21,7 +21,6 @@ use lunfs_vm::libvirt::copy::{NewDisk, NewFiles};
 use lunfs_vm::libvirt::state::give_to_swtpm;
 use lunfs_vm::libvirt::{TPM_STATES, TpmState, Xml};
 use lunfs_vm::proxmox;
-use lunfs_vm::proxmox::cluster::Storage;
 use lunfs_vm::proxmox::config::{Config, VmCopy};
 use sha2::{Digest as _, Sha256};
 
@@ -140,6 +139,12 @@ impl Beside<'_> {
         first.sibling(format!("{}.{extension}", self.stem.replace('/', "_"))).shown()
     }
 
+    /// Tells the guest that it has gone back in time. A resumed restore must write the same bytes.
+    fn generation(&self) -> u128 {
+        let hash = Sha256::digest(format!("{}{}", self.version, self.path("conf")));
+        u128::from_be_bytes(std::array::from_fn(|index| hash[index]))
+    }
+
     /// Writes one of the files if the VM has it, and returns whether it has.
     fn copy(&self, file: &str, to: &str) -> Result<bool> {
         let bytes = self.definition.files.get(file);
@@ -169,6 +174,7 @@ impl Beside<'_> {
             tpm: has_tpm.then_some(tpm),
             keeps_shared: false,
         });
+        let text = Xml::parse(&text)?.with_generation(self.generation());
         let path = self.path("xml");
         (self.write)(&path, text.as_bytes()).map(|()| Some(path))
     }
@@ -182,19 +188,10 @@ impl Beside<'_> {
             (self.write)(&rules, b"")?;
         }
         let Some(text) = self.definition.text(CONFIG)? else { return Ok(None) };
-        let storages = proxmox::storages()?.unwrap_or_default();
-        let volume_of = |path: String| {
-            let name = Vec::from_iter(path.rsplitn(3, '/'));
-            let [file, owner, _] = name[..] else { return path };
-            let on = |storage: &Storage| {
-                let volume = format!("{}:{owner}/{file}", storage.id);
-                series::is_same(&encode(storage.file_of(&volume)?), &path).then_some(volume)
-            };
-            storages.iter().find_map(on).unwrap_or(path)
-        };
-        let named =
-            |(old, new): &(&Stored, &Disk)| Some((old.named.clone()?, volume_of(new.shown())));
-        let volumes: &BTreeMap<_, _> = &self.disks.iter().filter_map(named).collect();
+        let volumes = &mut BTreeMap::new();
+        for (old, new) in self.disks {
+            volumes.extend(old.named.clone().zip(Some(proxmox::volume_of(&new.shown())?)));
+        }
         let path = self.path("conf");
         if volumes.values().any(|volume| volume.starts_with('/')) {
             errln!(
@@ -202,10 +199,8 @@ impl Beside<'_> {
                  not start. Before its VM runs, put them into images/{vmid} of a storage"
             );
         }
-        // A restore that is resumed must write the same bytes.
-        let hash = Sha256::digest(format!("{}{path}", self.version));
-        let generation = u128::from_be_bytes(std::array::from_fn(|index| hash[index]));
-        let text = Config(text).of_copy(&VmCopy { vmid, volumes, generation });
+        let copy = VmCopy { vmid, volumes, generation: self.generation(), is_beside: false };
+        let text = Config(text).of_copy(&copy);
         (self.write)(&path, text.as_bytes()).map(|()| Some(path))
     }
 }

@@ -29,6 +29,9 @@ pub struct SavedVm {
     pub definition: Definition,
     /// How that names each disk.
     pub disks: Vec<Stored>,
+    /// The guest's file systems were frozen. Only the snapshot of a VM stores that.
+    #[serde(default)]
+    pub is_frozen: bool,
 }
 
 /// The files of a VM beside its first disk.
@@ -88,7 +91,7 @@ impl SavedVm {
 
     /// Its definition, which then needs no CD that this site lacks, and tells the guest that it has
     /// gone back in time.
-    fn for_this_site(&self, snapshot: &str) -> Result<Definition> {
+    pub(crate) fn for_this_site(&self, snapshot: &str) -> Result<Definition> {
         let name = &self.definition.name;
         let text = match self.definition.vmid {
             None => Xml::parse(self.text()?)?.with_optional_media(|file| {

@@ -14,7 +14,7 @@ use lunfs_vm::{File, Vm, ensure_settled};
 use crate::managed::{Access, Managed};
 use crate::paths::volume_at;
 use crate::stored::{Definition, Stored};
-use crate::vm_files;
+use crate::vm_files::{self, Chosen, Extras};
 
 /// What one backup holds.
 pub struct Source {
@@ -24,6 +24,8 @@ pub struct Source {
     pub names: Vec<Stored>,
     /// Their VM.
     pub vm: Option<Vm>,
+    /// What else its backup needs.
+    pub extras: Extras,
 }
 
 /// What belongs to a snapshot besides its disks.
@@ -49,7 +51,7 @@ impl Source {
     pub fn of_found(found: Vec<(Disk, String)>) -> Source {
         let stored = |(disk, path)| (disk, Stored { path, ..Stored::default() });
         let (disks, names) = found.into_iter().map(stored).unzip();
-        Source { disks, names, vm: None }
+        Source { disks, names, vm: None, extras: Extras::default() }
     }
 
     /// The disks at these paths, which must be on one mount.
@@ -70,10 +72,19 @@ impl Source {
         Source::of(Managed::open(name, Access::Read)?.vm)
     }
 
+    /// The same for a backup.
+    pub fn for_backup(name: &str) -> Result<Source> {
+        let Managed { vm, entry, .. } = Managed::open(name, Access::Read)?;
+        let excluded = entry.map(|entry| entry.record.excluded_drives).unwrap_or_default();
+        let Chosen { disks, extras } = vm_files::for_backup(&vm, &excluded)?;
+        let (disks, names) = disks.into_iter().unzip();
+        Ok(Source { disks, names, vm: Some(vm), extras })
+    }
+
     /// A VM that is open.
     pub(crate) fn of(vm: Vm) -> Result<Source> {
         let (disks, names) = vm_files::disks(&vm)?.into_iter().unzip();
-        Ok(Source { disks, names, vm: Some(vm) })
+        Ok(Source { disks, names, vm: Some(vm), extras: Extras::default() })
     }
 
     /// What tells its series from an earlier one of its name: the identity of its VM, or else of

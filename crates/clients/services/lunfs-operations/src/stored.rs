@@ -68,6 +68,9 @@ pub struct Stored {
     pub pooled: Option<(String, String)>,
     /// For a replica: the time of its snapshot, in seconds since 1970.
     pub as_of: Option<i64>,
+    /// It is anchored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_anchored: bool,
 }
 
 impl Stored {

@@ -16,13 +16,13 @@ use lunfs_disks::list;
 use lunfs_mover::points;
 use lunfs_paths::resolve::{self, Directory, Target};
 use lunfs_paths::series;
-use lunfs_rules::vm_record::Standing;
+use lunfs_rules::vm_record::{Phase, Standing};
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 use lunfs_vm::libvirt::{self, Domain, Libvirt};
 use lunfs_vm::proxmox::config::Config;
 use lunfs_vm::proxmox::{self, Proxmox};
-use lunfs_vm::records::{Registry, copies};
+use lunfs_vm::records::{Entry, Registry, copies};
 use lunfs_vm::{File, Hypervisor as _, Role};
 
 use crate::managed::{Access, Gone, Managed};
@@ -45,7 +45,7 @@ pub struct Subject {
 enum Contents {
     Disks(Vec<PathBuf>),
     /// The VM of its name, with its UUID if that is known.
-    Vm(Option<String>),
+    Vm(Option<String>, Routine),
     /// It stands for subjects that are unknown for this reason, fails, and so shows in `status`.
     Unknown(String),
 }
@@ -78,7 +78,7 @@ pub fn machine_name() -> String {
 }
 
 /// The drives of a VM that may be disks of a volume. `None`: it is left out.
-fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
+fn drives_of(name: &str, kind: &Routine) -> Result<Option<Vec<File>>> {
     let Some(vmid) = proxmox::vmid_in(name) else {
         let managed = match Managed::open(name, Access::Read) {
             Err(why) if why.is::<Gone>() => {
@@ -92,7 +92,10 @@ fn drives_of(name: &str) -> Result<Option<Vec<File>>> {
             return Ok(None);
         }
         let mut files = managed.vm.files;
-        files.retain(|file| file.role == Role::Disk && !is_left_out(file).unwrap_or(false));
+        files.retain(|file| file.role == Role::Disk);
+        if *kind == Routine::Replication {
+            files.retain(|file| !is_left_out(file).unwrap_or(false));
+        }
         return Ok(Some(files));
     };
     let config = proxmox::read_config(vmid)?;
@@ -148,7 +151,7 @@ fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<St
 
 /// Whether a run over all VMs works on this one. After an error it does, and fails for that VM.
 fn is_due(name: &str, kind: &Routine, may_be_stopped: bool) -> bool {
-    let Ok(drives) = drives_of(name) else { return true };
+    let Ok(drives) = drives_of(name, kind) else { return true };
     let Some(mut drives) = drives else { return false };
     drives.retain(belongs_on_volume);
     if drives.is_empty() {
@@ -159,6 +162,37 @@ fn is_due(name: &str, kind: &Routine, may_be_stopped: bool) -> bool {
     why.inspect(|why| errln!("{name} is left out, since {why}")).is_none()
 }
 
+/// The records of the VMs that exist.
+pub(crate) fn live_records() -> Result<Vec<Entry>> {
+    let (mut all, _) = Registry::open()?.all()?;
+    all.retain(|entry| entry.record.phase == Phase::Ready && entry.record.is_live());
+    Ok(all)
+}
+
+/// That machine can freeze it.
+fn runs_on_peer(entry: &Entry) -> bool {
+    entry.record.vm.is_running
+        && entry.is_of_peer()
+        && !Domain::named(&entry.record.vm.name).is_running()
+}
+
+/// The VMs that this machine can back up although its manager may lack them.
+fn of_other_machines(records: &[Entry], is_node: bool) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry @ Entry { record, .. } in records {
+        let name = &record.vm.name;
+        let is_reachable = match proxmox::vmid_in(name) {
+            Some(_) => is_node && !entry.is_own() && !entry.is_of_peer(),
+            None => true,
+        };
+        let is_unique = records.iter().filter(|other| other.record.vm.name == *name).count() == 1;
+        if is_reachable && is_unique && !record.is_excluded {
+            names.push(name.clone());
+        }
+    }
+    names
+}
+
 impl Subject {
     fn of_disks(disks: Vec<PathBuf>) -> Subject {
         let absolute = |_| location::absolute(&resolve::name(&disks[0]));
@@ -166,11 +200,23 @@ impl Subject {
         Subject { name, contents: Contents::Disks(disks) }
     }
 
+    /// If it is a VM that any machine may take: the name of this one on its volume.
+    pub fn host_if_shared(&self) -> Option<String> {
+        let Contents::Vm(Some(uuid), _) = &self.contents else { return None };
+        let entry = Registry::open().ok()?.find(uuid).ok()??;
+        let is_bound = match proxmox::vmid_in(&self.name) {
+            Some(_) => entry.is_own(),
+            None => Domain::named(&self.name).is_running(),
+        };
+        (!is_bound).then_some(entry.volume.host)
+    }
+
     /// Finds its disks.
     pub fn source(&self) -> Result<Source> {
         match &self.contents {
             Contents::Disks(disks) => Source::of_disks(disks),
-            Contents::Vm(_) => Source::of_vm(&self.name),
+            Contents::Vm(_, Routine::Backup) => Source::for_backup(&self.name),
+            Contents::Vm(..) => Source::of_vm(&self.name),
             Contents::Unknown(why) => Err(refusal!(Failed, "{why}")),
         }
     }
@@ -215,14 +261,32 @@ impl Subjects {
             selection.except.iter().any(|other| other == name || Some(other) == id.as_ref())
         };
         let kind = self.kind.clone();
-        let is_wanted =
-            |name: &String| !is_excepted(name) && is_due(name, &kind, selection.all_vms);
         let is_listing = selection.running_domains || selection.all_vms;
+        let mut records = Vec::new();
+        if is_listing && kind == Routine::Backup {
+            // A VM that is missing for that reason becomes overdue.
+            records = live_records().inspect_err(|why| errln!("{why:#}")).unwrap_or_default();
+        }
+        let is_wanted = |name: &String| {
+            let mut own = records.iter().filter(|entry| entry.record.vm.name == *name).peekable();
+            let is_skipped = own.peek().is_some()
+                && own.all(|entry| entry.record.is_excluded || runs_on_peer(entry));
+            !is_excepted(name) && !is_skipped && is_due(name, &kind, selection.all_vms)
+        };
         let is_node = proxmox::is_node();
         if is_listing && (!is_node || libvirt::has_run()) {
             let listed = Libvirt.list(!selection.all_vms).and_then(current_names);
             let listed = listed.map(|found| names.extend(found.into_iter().filter(is_wanted)));
             self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
+        }
+        if selection.all_vms {
+            let mut further = of_other_machines(&records, is_node);
+            further.retain(|name| !names.contains(name));
+            let is_wanted = |name: &String| match proxmox::vmid_in(name) {
+                Some(_) => !is_excepted(name),
+                None => is_wanted(name),
+            };
+            names.extend(further.into_iter().filter(is_wanted));
         }
         if is_listing && is_node {
             let listed = Proxmox.list(!selection.all_vms);
@@ -230,7 +294,8 @@ impl Subjects {
             self.add_list(PROXMOX_VMS.into(), listed.err().map(|why| format!("{why:#}")));
         }
         names.retain(|name| !is_excepted(name));
-        let subject = |name: String| Subject { contents: Contents::Vm(owner_of(&name)), name };
+        let subject =
+            |name: String| Subject { contents: Contents::Vm(owner_of(&name), kind.clone()), name };
         self.all.extend(names.into_iter().map(subject));
     }
 
@@ -277,7 +342,7 @@ impl Subjects {
     /// What identifies the expectation of a subject.
     pub fn key(&self, subject: &Subject) -> watchlist::Subject {
         let uuid = match &subject.contents {
-            Contents::Vm(uuid) => uuid.clone().unwrap_or_default(),
+            Contents::Vm(uuid, _) => uuid.clone().unwrap_or_default(),
             _ => String::new(),
         };
         watchlist::Subject { uuid, ..self.key_of_name(&subject.name) }

@@ -3,12 +3,15 @@
 use std::path::Path;
 
 use anyhow::{Error, Result};
+use lunfs_cli::env_file;
 use lunfs_client::failure::refuse;
-use lunfs_disks::expected::Expectations;
+use lunfs_disks::expected::{BACKUP_AGE_MAX, Expectations, Limit, backup_of};
 use lunfs_ha::vm_records;
 use lunfs_rules::vm_record::Phase;
-use lunfs_vm::records::{Registry, owners, upkeep};
+use lunfs_vm::records::{Entry, Registry, owners, upkeep};
 use lunfs_vm::survey;
+
+use crate::subjects::live_records;
 
 /// Lets the expectations of renamed VMs follow them.
 pub(crate) fn follow_renames(registry: &Registry) -> Result<()> {
@@ -19,6 +22,27 @@ pub(crate) fn follow_renames(registry: &Registry) -> Result<()> {
     }
     let mut lists = Expectations::read();
     entries.iter().try_for_each(|entry| lists.rename(&entry.record.vm.uuid, &entry.record.vm.name))
+}
+
+/// Expects a backup of each VM that no person has excluded. An empty target stands for any.
+pub fn expect_backups(target: &str) -> Result<()> {
+    let entries = live_records()?;
+    if entries.is_empty() {
+        return Ok(());
+    }
+    let mut lists = Expectations::read();
+    // It may have the expectation that seems to be missing.
+    lists.unreadable.pop().map_or(Ok(()), Err)?;
+    for Entry { volume, record } in entries {
+        let subject = backup_of(&record.vm, target);
+        if record.is_excluded {
+            lists.forget_all(&subject)?;
+        } else if !volume.mount.is_read_only() && !record.vm.attachments.is_empty() {
+            lists
+                .expect(&subject, Limit::Default(BACKUP_AGE_MAX), &|| Some(volume.mount.clone()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Tells the other machines what this one knows, and learns what they do. It changes nothing else.
@@ -37,6 +61,9 @@ pub fn run() -> Result<()> {
     errors.extend(upkeep::refresh_copies(registry));
     errors.extend(upkeep::follow_moves(registry, false));
     errors.extend(follow_renames(registry).err());
+    if Path::new(env_file::BACKUP).exists() {
+        errors.extend(expect_backups("").err());
+    }
     errors.extend(survey::refresh(registry).err());
     all_of(&errors)
 }

@@ -1,15 +1,15 @@
 //! What a backup holds of a VM: its disks, its definition, and the small files of its state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::errln;
-use lunfs_disks::list::ANCHORED;
 use lunfs_format::xattr::SHARED_XATTR;
 use lunfs_paths::{resolve, series};
+use lunfs_rules::advice;
 use lunfs_sys::text::encode;
 use lunfs_vm::{Attachment, File, Role, Vm, manager_of};
 
@@ -42,7 +42,7 @@ pub fn is_shared(disk: &Disk) -> Result<bool> {
         && (disk.xattr(SHARED_XATTR)?.is_some() || disk.is_anchored()?))
 }
 
-/// Whether the definition of its VM leaves a drive out of backups.
+/// Whether the definition of its VM leaves a drive out of snapshots and replicas.
 pub fn is_left_out(drive: &File) -> Result<bool> {
     match drive.attachment {
         // libvirt itself excludes every disk on vhost-user.
@@ -51,7 +51,31 @@ pub fn is_left_out(drive: &File) -> Result<bool> {
     }
 }
 
-/// The disk of a drive, and how the definition names it. `None`: it is left out.
+/// The disk of a drive, and how the definition names it.
+pub(crate) fn find(vm: &Vm, drive: &File) -> Result<(Disk, Stored)> {
+    let key = &drive.key;
+    let real = drive.path().and_then(|path| series::real(path.as_ref()).ok());
+    if let Some(missing) = real.filter(|real| vm.vmid.is_some() && !real.exists()) {
+        refuse!(NotFound, "it lacks {}: is that volume mounted?", encode(missing));
+    }
+    let mut all = vm.files.iter().chain(&vm.pending);
+    require!(
+        !all.any(|file| file.role == Role::Backing && file.key == *key),
+        Unsupported,
+        "it has a backing file"
+    );
+    require!(belongs_on_volume(drive), Unsupported, "it is on no lunfs volume");
+    let (disk, path) = series::find(&drive.find()?)?;
+    disk.history()?;
+    let stored = match (vm.vmid, &drive.stored_as) {
+        (Some(_), _) => Stored { path, named: Some(key.clone()), ..Stored::default() },
+        (None, Some(pooled)) => Stored { path, pooled: Some(pooled.clone()), ..Stored::default() },
+        (None, None) => Stored { path, named: drive.path().map(Into::into), ..Stored::default() },
+    };
+    Ok((disk, stored))
+}
+
+/// The same for a snapshot or a replica. `None`: it is left out.
 fn disk_of(vm: &Vm, drive: &File) -> Result<Option<(Disk, Stored)>> {
     let name = &vm.name;
     let key = &drive.key;
@@ -60,37 +84,89 @@ fn disk_of(vm: &Vm, drive: &File) -> Result<Option<(Disk, Stored)>> {
         errln!("{name}: the drive {key} has {mark}, and is left out");
         return Ok(None);
     }
-    let real = drive.path().and_then(|path| series::real(path.as_ref()).ok());
-    if let Some(missing) = real.filter(|real| vm.vmid.is_some() && !real.exists()) {
-        refuse!(NotFound, "its drive {key} lacks {}: is that volume mounted?", encode(missing));
-    }
-    let find = || {
-        let mut all = vm.files.iter().chain(&vm.pending);
-        require!(
-            !all.any(|file| file.role == Role::Backing && file.key == *key),
-            Unsupported,
-            "it has a backing file"
-        );
-        require!(belongs_on_volume(drive), Unsupported, "it is on no lunfs volume");
-        let (disk, path) = series::find(&drive.find()?)?;
-        disk.history()?;
-        anyhow::Ok((disk, path))
-    };
-    let (disk, path) = find().with_context(|| {
+    let (disk, stored) = find(vm, drive).with_context(|| {
         let advice = manager_of(name).backup_advice(vm, drive);
-        format!("its drive {key} cannot be backed up ({advice})")
+        format!("its drive {key} can have no snapshot ({advice})")
     })?;
     if disk.is_anchored()? {
-        let noun = if vm.vmid.is_some() { "drive" } else { "disk" };
-        errln!("{name}: the {noun} {key} is {ANCHORED}");
+        errln!("{name}: the drive {key} is anchored, and is left out");
         return Ok(None);
     }
-    let stored = match (vm.vmid, &drive.stored_as) {
-        (Some(_), _) => Stored { path, named: Some(key.clone()), ..Stored::default() },
-        (None, Some(pooled)) => Stored { path, pooled: Some(pooled.clone()), ..Stored::default() },
-        (None, None) => Stored { path, named: drive.path().map(Into::into), ..Stored::default() },
-    };
     Ok(Some((disk, stored)))
+}
+
+/// What the backup of a VM takes.
+#[derive(Default)]
+pub(crate) struct Chosen {
+    /// The disks of its snapshot.
+    pub disks: Vec<(Disk, Stored)>,
+    /// What has no snapshot.
+    pub extras: Extras,
+}
+
+/// What a VM writes besides the disks of its snapshot, unless a person has excluded it.
+#[derive(Default)]
+pub struct Extras {
+    /// Its anchored disks, each with the label of its drive.
+    pub anchored: Vec<(String, Disk, Stored)>,
+    /// For the label of each drive that no backup can hold: why not.
+    pub lacking: BTreeMap<String, String>,
+}
+
+/// What tells a drive from another one in its place: that, and the serial of its disk.
+pub fn identity_of(vm: &Vm, drive: &File) -> String {
+    // After an error it is no longer excluded, and its backup fails.
+    let serial = find(vm, drive).and_then(|(disk, _)| disk.serial()).unwrap_or_default();
+    format!("{} {serial}", drive.place())
+}
+
+/// Says how a drive stays out of backups.
+pub fn exclusion(name: &str, label: &str) -> String {
+    format!("{} leaves it out", advice!("lunfs backup exclude {} --drive {}", name, label))
+}
+
+/// Chooses all that a VM writes. `snapshot='no'` may have other reasons, so it excludes nothing.
+pub(crate) fn for_backup(vm: &Vm, excluded: &BTreeMap<String, String>) -> Result<Chosen> {
+    let name = &vm.name;
+    let mut chosen = Chosen::default();
+    let mut seen = BTreeSet::new();
+    for drive in vm.files.iter().chain(&vm.pending) {
+        let label = drive.label();
+        if !is_drive(vm, drive) && !drive.is_written {
+            continue;
+        }
+        if excluded.get(&label).is_some_and(|known| *known == identity_of(vm, drive))
+            || vm.vmid.is_some() && drive.is_excluded
+        {
+            errln!("{name}: the drive {label} is excluded");
+            continue;
+        }
+        match find(vm, drive) {
+            Ok((disk, _)) if !seen.insert(disk.shown()) => {}
+            Ok((disk, stored)) if disk.is_anchored()? => {
+                chosen.extras.anchored.push((label, disk, stored));
+            }
+            Ok(found) => chosen.disks.push(found),
+            // The guest has not written it.
+            Err(why) if vm.pending.contains(drive) || drive.is_excluded && !drive.is_written => {
+                errln!("{name}: the drive {label} is left out: {why:#}");
+            }
+            Err(why) if drive.is_excluded || drive.role == Role::Other => {
+                chosen.extras.lacking.insert(label, format!("{why:#}"));
+            }
+            Err(why) => {
+                let advice = match vm.vmid {
+                    Some(_) => manager_of(name).backup_advice(vm, drive),
+                    None => exclusion(name, &label),
+                };
+                return Err(
+                    why.context(format!("its drive {label} cannot be backed up ({advice})"))
+                );
+            }
+        }
+    }
+    require!(!chosen.disks.is_empty(), Unsupported, "it has no disk of its own on a lunfs volume");
+    Ok(chosen)
 }
 
 /// The disks of a VM, each with its name in the backup and in the definition.

@@ -37,7 +37,7 @@ mod users;
 mod vm;
 
 pub use self::install::{Identity, ensure_name_is_free, ensure_unknown, install, reserve};
-pub use self::manager::{Claim, Hypervisor, LOCK_TIMEOUT, NewVm, Pause, Preferred};
+pub use self::manager::{Claim, Hypervisor, LOCK_TIMEOUT, NewVm, Outcome, Pause, Preferred};
 pub use self::managers::{manager_of, setup_for};
 pub use self::users::Users;
-pub use self::vm::{Attachment, File, Role, Vm, ensure_settled, existing};
+pub use self::vm::{Attachment, BEFORE_RESTORE, CREATED, File, Role, Vm, ensure_settled, existing};

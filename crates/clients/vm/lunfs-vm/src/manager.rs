@@ -19,14 +19,20 @@ pub enum Pause {
     Suspend,
     /// Its agent freezes its file systems.
     Freeze,
+    /// Its manager starts no task of its own, such as a migration. This ends last.
+    Tasks,
 }
 
-/// The commands that begin and end a pause. Neither needs the lock that their caller holds.
-pub struct Commands {
-    /// The words of the first.
-    pub begin: Vec<String>,
-    /// The words of the second.
-    pub end: Vec<String>,
+/// What a manager has answered to the beginning or the end of a pause. After an error instead, the
+/// command may still take effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// It has begun, or has lasted until now.
+    Done,
+    /// It has not begun, for this reason. Ending it could end that of another program.
+    Refused(String),
+    /// It has ended too early, as Windows ends a freeze after ten seconds.
+    Lapsed,
 }
 
 /// A VM that a restore or an import creates.
@@ -75,11 +81,14 @@ pub trait Hypervisor: Sync {
     /// Whether its guest runs, and is not paused.
     fn is_running(&self, name: &str) -> Result<bool>;
 
-    /// Fails if a task that began before the lock could take the guest away, or end this pause.
-    fn ensure_undisturbed(&self, vm: &Vm, pause: Pause) -> Result<()>;
+    /// Begins a pause of a running guest.
+    fn pause(&self, name: &str, pause: Pause) -> Result<Outcome>;
 
-    /// The commands of a pause.
-    fn commands(&self, name: &str, pause: Pause) -> Commands;
+    /// Ends it. After [`Outcome::Lapsed`], only [`Hypervisor::is_held`] tells whether it has ended.
+    fn resume(&self, name: &str, pause: Pause) -> Result<Outcome>;
+
+    /// The command that does so, for people.
+    fn resume_command(&self, name: &str, pause: Pause) -> String;
 
     /// Whether its guest is in such a pause. It is an error if the guest does not say.
     fn is_held(&self, name: &str, pause: Pause) -> Result<bool>;

@@ -14,6 +14,11 @@ use lunfs_rules::advice;
 use lunfs_sys::Mount;
 use lunfs_sys::text::{decode, encode};
 
+/// Begins the name of the snapshot that a restore takes of the present state.
+pub const BEFORE_RESTORE: &str = "before-restore-";
+/// Follows that name in the mark of a disk which the restore has created. No name has it.
+pub const CREATED: &str = "@";
+
 /// A domain of libvirt, or a VM of Proxmox VE.
 #[derive(Clone, Debug, Default)]
 pub struct Vm {
@@ -122,6 +127,22 @@ impl File {
         }
     }
 
+    /// Its path, its socket or its device, as its definition has that.
+    pub fn place(&self) -> String {
+        match (&self.stored_as, &self.attachment) {
+            (Some((pool, name)), _) => format!("{pool}:{name}"),
+            (None, Attachment::Export(place) | Attachment::Direct(place))
+            | (None, Attachment::Nbd(place) | Attachment::VhostUser(place))
+            | (None, Attachment::Device(place)) => place.clone(),
+            (None, Attachment::Undefined | Attachment::Unknown(_)) => String::new(),
+        }
+    }
+
+    /// The name of its drive, or else its place.
+    pub fn label(&self) -> String {
+        if self.key.is_empty() { self.place() } else { self.key.clone() }
+    }
+
     /// Its path, or that of the disk which a daemon of this machine exports at its socket.
     pub fn find(&self) -> Result<PathBuf> {
         match &self.attachment {
@@ -167,13 +188,21 @@ pub fn existing(path: &Path) -> Result<Option<PathBuf>> {
 pub fn ensure_settled(name: Option<&str>, disk: &Disk) -> Result<()> {
     let name = name.unwrap_or("VM");
     let Some(snapshot) = disk.xattr(ROLLBACK_XATTR)? else { return Ok(()) };
+    let snapshot = String::from_utf8_lossy(&snapshot);
+    let snapshot = snapshot.trim_end_matches(CREATED);
+    require!(
+        !snapshot.starts_with(BEFORE_RESTORE),
+        Busy,
+        "{} is part of an unfinished restore. Repeat `lunfs vm restore`, or roll its VM back to \
+         the snapshot {snapshot}",
+        disk.shown()
+    );
     refuse!(
         Busy,
         "{} is part of an unfinished rollback, and may not fit the other disks of its VM. Finish \
          that with {rollback}",
         disk.shown(),
-        rollback =
-            advice!("lunfs vm snapshot rollback {} {}", name, String::from_utf8_lossy(&snapshot))
+        rollback = advice!("lunfs vm snapshot rollback {} {}", name, snapshot)
     )
 }
 

@@ -69,8 +69,8 @@ conditions! {
         "the disk is in use by a job on HOST that fills it",
         "`lunfs job list` on that host shows it";
     RollingBack = "rolling_back", Busy,
-        "the disk is part of an unfinished rollback, and may not fit the other disks of its VM",
-        "Repeat `lunfs vm snapshot rollback` to finish that";
+        "the disk is part of an unfinished rollback or restore of its VM",
+        "Repeat `lunfs vm snapshot rollback` or `lunfs vm restore` to finish that";
     ArrayCopy = "array_copy", Busy,
         "the array may still copy into the disk",
         "`lunfs disk delete DISK` says how long to wait";

@@ -5,6 +5,7 @@ pub mod libvirt;
 pub mod machine;
 pub mod pool;
 pub mod recipes;
+pub mod restores;
 pub mod sites;
 pub mod state;
 pub mod tokens;

@@ -9,10 +9,12 @@
 //! | `site` | the machines, their commands and their files |
 //! | `oracle` | what a user may expect, and its comparison with the machines |
 //! | `steps`, `mishaps` | what a user does; slips, races and lost machines |
+//! | `backups` | the nightly job, and both restores |
 //! | [`stand_in`] | a libvirt that starts no guest |
 //!
 //! `--only` takes a list of steps, and `--binary` another lunfs.
 
+mod backups;
 mod mishaps;
 mod oracle;
 mod site;
@@ -37,7 +39,7 @@ pub const LIBVIRT_STEPS: u32 = 500;
 type Step = fn(&mut Lives<'_>) -> Result<bool>;
 
 /// Each with its name and its weight.
-const ALL: [(&str, u32, Step); 27] = [
+const ALL: [(&str, u32, Step); 31] = [
     ("create", 8, steps::create),
     ("start", 22, steps::start),
     ("stop", 30, steps::stop),
@@ -54,7 +56,11 @@ const ALL: [(&str, u32, Step); 27] = [
     ("delete", 5, steps::delete),
     ("tidy", 4, steps::tidy),
     ("move", 2, steps::move_disk),
-    ("backup", 1, steps::back_up),
+    ("backup", 2, backups::back_up),
+    ("night", 2, backups::night),
+    ("status", 1, backups::status),
+    ("restore", 8, backups::restore),
+    ("restore-new", 4, backups::restore_new),
     ("timer", 5, steps::timer),
     ("list", 3, steps::list),
     ("old-name", 6, mishaps::use_old_name),

@@ -22,6 +22,8 @@ const KILLS: f64 = 0.25;
 pub struct File {
     /// Where it was last seen.
     pub path: String,
+    /// Tells it from the other files that its drive has had.
+    pub id: u64,
     /// What was last written to it.
     pub tag: u64,
 }
@@ -33,6 +35,16 @@ pub struct Image {
     pub note: u64,
     /// By the name of the drive, which a VM never uses twice, or `nvram`.
     pub files: BTreeMap<String, File>,
+}
+
+/// A backup of a VM.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    pub id: String,
+    /// That of the VM then.
+    pub name: String,
+    /// `None`: it ran without its definition, which may have been another one.
+    pub image: Option<Image>,
 }
 
 /// A VM.
@@ -50,8 +62,10 @@ pub struct Vm {
     pub is_under_ha: bool,
     pub image: Image,
     pub snapshots: BTreeMap<String, Image>,
-    /// The disks that it has lost.
-    pub detached: BTreeMap<String, File>,
+    /// Its backups, the last one last.
+    pub backups: Vec<Backup>,
+    /// The disks that it has lost, by their IDs.
+    pub detached: BTreeMap<u64, File>,
     /// The drives that it has ever had.
     pub drives: u8,
 }
@@ -63,13 +77,25 @@ pub struct Lives<'w> {
     pub vms: Vec<Vm>,
     /// The disks of deleted VMs that had been detached.
     pub orphans: Vec<File>,
+    /// The deleted VMs that have backups.
+    pub gone: Vec<Vm>,
+    /// The number of backups in the repository.
+    pub backups: usize,
     last_number: u64,
 }
 
 impl<'w> Lives<'w> {
     pub fn new(site: Site<'w>, seed: u64) -> Lives<'w> {
         let random = Rng::with_seed(seed);
-        Lives { site, random, vms: Vec::new(), orphans: Vec::new(), last_number: 0 }
+        Lives {
+            site,
+            random,
+            vms: Vec::new(),
+            orphans: Vec::new(),
+            gone: Vec::new(),
+            backups: 0,
+            last_number: 0,
+        }
     }
 
     /// A number that no tag, note or name has yet.
@@ -205,12 +231,19 @@ impl<'w> Lives<'w> {
     /// No file of a VM has changed or gone.
     pub fn verify_files(&self) -> Result<()> {
         for vm in &self.vms {
-            for File { path, tag } in vm.image.files.values().chain(vm.detached.values()) {
+            for File { path, tag, .. } in vm.image.files.values().chain(vm.detached.values()) {
                 let found = self.site.tag(vm.home, path).with_context(|| vm.name.clone())?;
                 ensure!(found == *tag, "{path} of {} has the tag {found}, not {tag}", vm.name);
             }
         }
         Ok(())
+    }
+}
+
+impl Image {
+    /// Whether it has the file with this ID.
+    pub fn has(&self, id: u64) -> bool {
+        self.files.values().any(|file| file.id == id)
     }
 }
 

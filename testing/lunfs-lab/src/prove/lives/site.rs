@@ -25,7 +25,8 @@ const STORY_MAX: usize = 40;
 
 const KEPT: &str = r#"kept=kept/$(hostname); mkdir -p $kept/lib $kept/libvirt cache /etc/libvirt
 mount --bind $kept/lib /var/lib; mount --bind cache /var/cache
-mount --bind $kept/libvirt /etc/libvirt
+mount --bind $kept/libvirt /etc/libvirt; mkdir -p /etc/lunfs; mount -t tmpfs none /etc/lunfs
+(umask 77; printf '%s\n' RESTIC_REPOSITORY=$PWD/repo RESTIC_PASSWORD=hunter2 >/etc/lunfs/backup.env)
 mkdir -p /var/lib/lunfs /var/lib/libvirt/qemu/nvram"#;
 
 /// Makes `$lab` the machine's `virsh`.
@@ -78,6 +79,12 @@ impl<'w> Site<'w> {
         let mut site =
             Site { world, kills: 0, tree, machines: Vec::new(), log, took: BTreeMap::new() };
         site.machines = vec![site.boot_machine(0)?, site.boot_machine(1)?];
+        // The key of the tests takes no time to open.
+        let cheap = root().join("crates/lunfs/tests/backup/empty-repository");
+        site.must(
+            0,
+            &format!("lunfs backup init; rm repo/keys/*; cp -r '{}'/* repo", cheap.display()),
+        )?;
         Ok(site)
     }
 
@@ -134,7 +141,7 @@ impl<'w> Site<'w> {
     pub fn begin(&self, at: usize, line: &str) -> Result<Begun> {
         let script = format!("cd \"$0\"; PATH=/run/bin:/usr/sbin:/usr/bin\n{line}");
         let mut sh = shell::command("sh", ["-ec", &script]);
-        sh.arg(self.world.path("")).env("RESTIC_REPOSITORY", "repo").env("RESTIC_PASSWORD", "x");
+        sh.arg(self.world.path(""));
         let mut command = self.machines[at].enter(&sh);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(Begun { child: command.spawn()?, line: format!("{}# {line}", NAMES[at]) })

@@ -1,6 +1,5 @@
 //! What a user does with VMs. Each step returns whether it has found something to do.
 
-use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
@@ -10,10 +9,10 @@ use super::oracle::{File, Image, Lives, Vm, with_note};
 use crate::prove::wait_until;
 
 const DISKS_MAX: usize = 3;
-const SNAPSHOTS_MAX: usize = 3;
+pub const SNAPSHOTS_MAX: usize = 3;
 /// The names of drives end with one letter.
 const DRIVES_MAX: u8 = 26;
-const NVRAM: &str = "nvram";
+pub const NVRAM: &str = "nvram";
 
 /// Binds the index of a VM that fits, or ends the step.
 macro_rules! pick {
@@ -44,7 +43,7 @@ fn new_disk(lives: &mut Lives<'_>, at: usize, name: &str, drive: u8) -> Result<(
         .site
         .must(at, &format!("mkdir -p /run/ds1/{name}; lunfs disk create {path} --size 1M"))?;
     lives.site.write_tag(at, &path, tag)?;
-    Ok((format!("vd{}", char::from(b'a' + drive)), File { path, tag }))
+    Ok((format!("vd{}", char::from(b'a' + drive)), File { path, id: tag, tag }))
 }
 
 /// Defines a domain, and then either adds it or just starts it.
@@ -65,7 +64,7 @@ pub fn create(lives: &mut Lives<'_>) -> Result<bool> {
     if is_added {
         let path = format!("/var/lib/libvirt/qemu/nvram/{uuid}.fd");
         os += &format!("<nvram template='{}'>{path}</nvram>", vars.display());
-        image.files.insert(NVRAM.into(), File { path, tag: 0 });
+        image.files.insert(NVRAM.into(), File { path, id: 0, tag: 0 });
     } else {
         os = format!("<loader type='rom'>{}</loader>", code.display());
     }
@@ -208,7 +207,7 @@ pub fn detach(lives: &mut Lives<'_>) -> Result<bool> {
     };
     lives.redefine(vm.home, &vm.name, without)?;
     let vm = &mut lives.vms[index];
-    vm.detached.extend(vm.image.files.remove_entry(&key));
+    vm.detached.extend(vm.image.files.remove(&key).map(|file| (file.id, file)));
     note_edit(lives, index)
 }
 
@@ -277,8 +276,9 @@ pub fn some_snapshot(lives: &mut Lives<'_>, index: usize) -> Result<String> {
 /// Notes that a machine has rolled a VM back, and verifies it.
 pub fn note_rollback(lives: &mut Lives<'_>, index: usize, at: usize, to: Image) -> Result<()> {
     let vm = &mut lives.vms[index];
-    vm.detached.extend(std::mem::replace(&mut vm.image, to).files);
-    vm.detached.retain(|key, _| !vm.image.files.contains_key(key));
+    let old = std::mem::replace(&mut vm.image, to).files.into_values();
+    vm.detached.extend(old.map(|file| (file.id, file)));
+    vm.detached.retain(|id, _| !vm.image.has(*id));
     vm.is_edited = false;
     lives.arrive(index, at)
 }
@@ -341,6 +341,8 @@ pub fn note_deletion(lives: &mut Lives<'_>, index: usize) -> Result<()> {
         ensure!(lives.site.tag(vm.home, path).is_err(), "{} has left {path}", vm.name);
     }
     lives.orphans.extend(vm.detached.into_values());
+    let Vm { uuid, backups, drives, .. } = vm;
+    lives.gone.push(Vm { uuid, backups, drives, ..Vm::default() });
     Ok(())
 }
 
@@ -360,16 +362,14 @@ pub fn delete(lives: &mut Lives<'_>) -> Result<bool> {
 pub fn tidy(lives: &mut Lives<'_>) -> Result<bool> {
     for index in 0..lives.vms.len() {
         let vm = &mut lives.vms[index];
-        let is_unused = |key: &String, _: &mut File| {
-            vm.snapshots.values().all(|image| !image.files.contains_key(key))
-        };
+        let is_unused = |id: &u64, _: &mut File| vm.snapshots.values().all(|image| !image.has(*id));
         let unused = Vec::from_iter(vm.detached.extract_if(.., is_unused).map(|(_, file)| file));
         if !unused.is_empty() {
             lives.settle(index)?;
         }
         lives.orphans.extend(unused);
     }
-    let Some(File { path, tag }) = lives.orphans.pop() else { return Ok(false) };
+    let Some(File { path, tag, .. }) = lives.orphans.pop() else { return Ok(false) };
     let at = lives.random.usize(..2);
     ensure!(lives.site.tag(at, &path)? == tag, "the detached disk {path} has changed");
     lives.site.must(at, &format!("lunfs disk delete $(readlink -f {path})")).map(|_| true)
@@ -384,27 +384,6 @@ pub fn move_disk(lives: &mut Lives<'_>) -> Result<bool> {
     let volume = if old.starts_with("/run/ds2/") { "ds3" } else { "ds2" };
     let line = format!("lunfs disk move {} /run/{volume}/{}.raw", old.trim(), lives.number());
     lives.site.must(at, &line).map(|_| true)
-}
-
-/// Backs a VM up on any machine, and compares what a restore brings.
-pub fn back_up(lives: &mut Lives<'_>) -> Result<bool> {
-    let index = pick!(lives, |vm| !vm.is_running);
-    let at = lives.machine_for(index)?;
-    let vm = &lives.vms[index];
-    let line = format!(
-        "[ -e repo ] || lunfs backup init >&2; lunfs backup create --domain {0} >&2
-        lunfs backup restore {0} --to /run/ds1/drill/ --json",
-        vm.name
-    );
-    let restored: Value = serde_json::from_str(&lives.site.must(at, &line)?)?;
-    let mut found = BTreeSet::new();
-    for disk in restored["disks"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        found.insert(lives.site.tag(at, disk)?);
-    }
-    let disks = vm.image.files.iter().filter(|(key, _)| *key != NVRAM);
-    let wanted = BTreeSet::from_iter(disks.map(|(_, file)| file.tag));
-    ensure!(found == wanted, "the backup of {} has {found:?}, not {wanted:?}", vm.name);
-    lives.site.must(at, "rm -r /run/ds1/drill").map(|_| true)
 }
 
 pub fn timer(lives: &mut Lives<'_>) -> Result<bool> {

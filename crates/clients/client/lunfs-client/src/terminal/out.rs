@@ -90,6 +90,11 @@ pub fn lines_to_stderr(text: &str) {
     drop(std::io::stderr().write_all(lines.as_bytes()));
 }
 
+/// A flag in a table, or a dash if it is unknown.
+pub fn yes_or_no(flag: Option<bool>) -> String {
+    or_dash(flag.map(|is_set| if is_set { "yes" } else { "no" }))
+}
+
 /// A cell of a table: the value, or "-" if it is unknown.
 pub fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())

@@ -39,6 +39,8 @@ pub enum Command {
     Init(Init),
     /// Back up disks, or VMs of libvirt or Proxmox VE, also while they run
     Create(Create),
+    /// Leave a VM, or drives of it, out of the backups, and expect none
+    Exclude(Exclude),
     /// List the backups
     #[command(visible_alias = "ls")]
     List(List),
@@ -62,10 +64,37 @@ pub enum Command {
     Supply(Supply),
 }
 
+/// The commands of `lunfs vm` that need a repository. `lunfs` has checked their arguments.
+#[derive(Parser)]
+pub struct VmArguments {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: VmCommand,
+}
+
+/// One of those.
+#[derive(Subcommand)]
+pub enum VmCommand {
+    /// Return a VM to a backup, make a new VM of that, or fetch files of its guest
+    Restore(RestoreVm),
+}
+
 /// The options of all commands.
 #[derive(Args)]
 #[command(next_display_order = 100)]
 pub struct Common {
+    #[command(flatten)]
+    pub access: Access,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub json: bool,
+}
+
+/// The way to the repository.
+#[derive(Args)]
+#[command(next_display_order = 100)]
+pub struct Access {
     /// A directory, rest:URL or s3:URL [default: $RESTIC_REPOSITORY]
     #[arg(short, long, global = true, value_name = "LOCATION")]
     pub repo: Option<String>,
@@ -80,16 +109,13 @@ pub struct Common {
     #[arg(long, global = true, value_name = "TIME", default_value = "2h")]
     #[arg(value_parser = time::parse)]
     pub retry_lock: Duration,
-    /// Print JSON
-    #[arg(long, global = true)]
-    pub json: bool,
 }
 
 /// The arguments of `init`.
 #[derive(Args)]
 pub struct Init {
-    /// Make a random password, and write it to a new /etc/lunfs/backup.env with the directory that
-    /// --repo names
+    /// Make it the repository of this machine's nightly backup, in /etc/lunfs/backup.env, with a
+    /// random password unless one is given. This can be repeated
     #[arg(long)]
     pub save: bool,
 }
@@ -113,6 +139,22 @@ pub struct Create {
     /// Then remove their old backups by the policy in $LUNFS_KEEP, if that is set
     #[arg(long)]
     pub prune: bool,
+    /// Be the timer's run, of which each machine has one
+    #[arg(long, hide = true)]
+    pub nightly: bool,
+}
+
+/// The arguments of `exclude`.
+#[derive(Args)]
+pub struct Exclude {
+    /// The name of a domain, or the ID of a VM of Proxmox VE
+    pub vm: String,
+    /// Only this drive, as in vdb; may be repeated
+    #[arg(long, value_name = "NAME")]
+    pub drive: Vec<String>,
+    /// Include them again; without --drive, the VM with all its drives
+    #[arg(long)]
+    pub undo: bool,
 }
 
 /// The arguments of `list`.
@@ -140,7 +182,7 @@ pub struct Verify {
 }
 
 /// The arguments of `restore`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Restore {
     /// The name of a backup, for its last one; or the start of an ID
     pub backup: String,
@@ -173,6 +215,40 @@ pub struct Restore {
     /// Restore what a damaged backup still has: lost ranges become zeroes, and are listed
     #[arg(long, conflicts_with = "instant")]
     pub keep_going: bool,
+}
+
+/// The arguments of `vm restore`.
+#[derive(Args)]
+pub struct RestoreVm {
+    /// The name of a domain, or the ID of a VM of Proxmox VE
+    pub vm: String,
+    /// The start of the ID of the backup, as `lunfs backup list` shows it [default: its last one]
+    #[arg(long, value_name = "ID")]
+    pub backup: Option<String>,
+    /// Make a new VM with this name or ID, with an identity of its own and its NICs down
+    #[arg(long = "as", value_name = "NAME|ID")]
+    pub new_name: Option<String>,
+    /// Only fetch this file or directory of the guest, through libguestfs; may be repeated
+    #[arg(long, value_name = "PATH")]
+    #[arg(conflicts_with_all = ["new_name", "storage", "instant", "no_wait"])]
+    pub file: Vec<String>,
+    /// The directory for new disks of a domain [default: beside their old paths]. With --file, for
+    /// the new directory that gets the files [default: .]
+    #[arg(long, value_name = "DIR")]
+    pub to: Option<PathBuf>,
+    /// The storage for the disks of a new VM of Proxmox VE [default: their old ones]
+    #[arg(long, value_name = "NAME", conflicts_with = "to")]
+    pub storage: Option<String>,
+    /// Return at once with a VM that can start. Its data arrives as it is read, and in a job
+    #[arg(long, conflicts_with = "no_wait")]
+    pub instant: bool,
+    #[command(flatten)]
+    pub rate: Rate,
+    #[command(flatten)]
+    pub waiting: Waiting,
+    /// Take no lock, as in a repository that is full or read-only
+    #[arg(long)]
+    pub no_lock: bool,
 }
 
 /// The arguments of `mount`.

@@ -36,6 +36,17 @@ record! {
         pub mismatch: bool,
     }
 
+    /// The output of `exclude`.
+    pub struct Excluded {
+        /// The VM.
+        pub name: String,
+        /// No backup of it is made or expected.
+        pub backup_excluded: bool,
+        /// The drives that its backups leave out.
+        #[each("the name of a drive")]
+        pub excluded_drives: Vec<String>,
+    }
+
     /// The output of `mend`.
     pub struct Mended {
         /// Each range that was attempted. Those that were mended by inheritance are left out.
@@ -82,6 +93,8 @@ record! {
         pub disks: Vec<String>,
         /// Tells apart disks or domains that have had one name; null in backups of 0.4.0.
         pub series: Option<String>,
+        /// The guest's file systems were frozen; null if it is of no VM, or of an older version.
+        pub frozen: Option<bool>,
     }
 
     /// The output of `verify`.

@@ -107,8 +107,11 @@ impl Pairs {
 
     /// Records a new snapshot here, for its order and for a later run that has to finish it.
     fn record(&self, snapshot: &str, definition: Option<Definition>) -> Result<()> {
-        let vm =
-            definition.map(|definition| SavedVm { definition, disks: self.source.names.clone() });
+        let vm = definition.map(|definition| SavedVm {
+            definition,
+            disks: self.source.names.clone(),
+            is_frozen: false,
+        });
         let new = NewPoint {
             snapshot,
             vm: vm.as_ref().map(SavedVm::name).transpose()?,

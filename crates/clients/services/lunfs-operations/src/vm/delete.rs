@@ -136,6 +136,9 @@ fn plan(managed: &Managed) -> Result<DeletedVm> {
             None => plan.files.push(path),
         }
     }
+    for disk in managed.former_disks()? {
+        plan.kept.push(KeptFile { path: disk.shown(), why: "a restore has replaced it".into() });
+    }
     if needs_state.is_none() {
         plan.files.extend(stored_definitions(managed)?);
     }

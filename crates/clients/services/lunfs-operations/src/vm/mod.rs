@@ -4,14 +4,17 @@
 //! |---|---|
 //! | `add` | gives a domain exports, and puts its state on a volume |
 //! | `snapshots`, `rollback` | the snapshots of all its disks and its state; a return to one |
-//! | `clone`, `delete` | a new domain on clones; the end of a domain |
+//! | `new_domain`, `clone`, `delete` | a domain from a saved one; on clones; the end of a domain |
+//! | [`restore`] | a VM as a backup has it |
 //! | `rename`, `info` | another name; its files and snapshots |
 
 mod add;
 mod clone;
 mod delete;
 pub mod info;
+mod new_domain;
 mod rename;
+pub mod restore;
 mod rollback;
 mod snapshots;
 

@@ -43,9 +43,9 @@ use crate::stored::{NVRAM, TPM};
 use crate::{placement, power};
 
 /// UEFI variables or a TPM as they are to be.
-struct State {
+pub struct State {
     role: Role,
-    path: PathBuf,
+    pub path: PathBuf,
     bytes: Vec<u8>,
 }
 
@@ -55,11 +55,29 @@ fn as_named(file: &File) -> Option<String> {
     Some(format!("{export}{}", file.path()?))
 }
 
-/// The definition of the snapshot, with the name and the paths that the VM has now.
-fn definition(managed: &Managed, snapshot: &Snapshot, saved: &SavedVm) -> Result<String> {
+/// A definition without the drives that it writes, except those for which `is_kept` holds.
+pub fn without_lost(text: &str, is_kept: impl Fn(&File) -> Result<bool>) -> Result<String> {
+    let xml = Xml::parse(text)?;
+    let mut lost = Vec::new();
+    for file in xml.files() {
+        if file.is_written && !is_kept(&file)? {
+            require!(
+                file.role == Role::Disk,
+                Unsupported,
+                "it had a SCSI device then that it lacks now"
+            );
+            errln!("its former drive {} stays detached, since it was left out", file.key);
+            lost.push(file.key);
+        }
+    }
+    Ok(xml.without_drives(&Vec::from_iter(lost.iter().map(String::as_str))))
+}
+
+/// A saved definition on these disks, with the name and the paths that the VM has now.
+pub fn definition(managed: &Managed, on: &[Disk], saved: &SavedVm) -> Result<String> {
     let drives = managed.drives()?;
     let mut disks = Vec::new();
-    for (stored, disk) in saved.disks.iter().zip(&snapshot.disks) {
+    for (stored, disk) in saved.disks.iter().zip(on) {
         let drive = drives.iter().find(|(_, other)| other.shown() == disk.shown());
         let named = drive.and_then(|(file, _)| file.path()).map(String::from);
         disks.push(placement::in_place_of(stored, named.unwrap_or_else(|| disk.shown())));
@@ -68,24 +86,13 @@ fn definition(managed: &Managed, snapshot: &Snapshot, saved: &SavedVm) -> Result
     let files = NewFiles { disks, variables: None, tpm: None, keeps_shared: true };
     let text = Xml::parse(saved.text()?)?.of_copy(&files);
     // A disk that the snapshot has left out may belong to another VM by now.
-    let mut lost = Xml::parse(&text)?.files();
-    lost.retain(|file| {
+    let text = without_lost(&text, |file| {
         let is_same = |now: &File| {
             now.attachment == file.attachment || now.path().is_some() && now.path() == file.path()
         };
         let is_own = file.path().is_some_and(|path| own.iter().any(|own| own == path));
-        file.is_written && !is_own && !managed.files().any(is_same)
-    });
-    for file in &lost {
-        require!(
-            file.role == Role::Disk,
-            Unsupported,
-            "it had a SCSI device then that it lacks now"
-        );
-        errln!("its former drive {} stays detached, since the snapshot has left it out", file.key);
-    }
-    let text =
-        Xml::parse(&text)?.without_drives(&Vec::from_iter(lost.iter().map(|file| &*file.key)));
+        Ok(is_own || managed.files().any(is_same))
+    })?;
     let current = |role| managed.files().find(|file| file.role == role).and_then(as_named);
     let is_in_file = Xml::parse(&managed.vm.definition)?.tpm_state() == Some(TpmState::File);
     let tpm = current(Role::Tpm).filter(|_| is_in_file);
@@ -93,11 +100,20 @@ fn definition(managed: &Managed, snapshot: &Snapshot, saved: &SavedVm) -> Result
         Xml::parse(&text)?.with_state(&StatePaths { variables: current(Role::Variables), tpm });
     let text = Xml::parse(&text)?.with_name(&managed.vm.name);
     // The guest learns that it has gone back in time.
-    Ok(Xml::parse(&text)?.with_generation(u128::from_le_bytes(random_bytes())))
+    let text = Xml::parse(&text)?.with_generation(u128::from_le_bytes(random_bytes()));
+    let vm = &managed.vm.name;
+    require!(
+        managed.ha.is_none() || !has_local_state(&Xml::parse(&text)?.files())?,
+        Unsupported,
+        "{vm} had state on one machine then, which HA refuses; nothing was done. Run {remove} \
+         first",
+        remove = advice!("lunfs ha remove {}", vm)
+    );
+    Ok(text)
 }
 
 /// The state of the snapshot, for the files that a definition names.
-fn states(text: &str, saved: &SavedVm) -> Result<Vec<State>> {
+pub fn states(text: &str, saved: &SavedVm) -> Result<Vec<State>> {
     let xml = Xml::parse(text)?;
     let mut all = Vec::new();
     for file in xml.files().iter().filter(|file| file.role.is_state()) {
@@ -121,7 +137,7 @@ fn states(text: &str, saved: &SavedVm) -> Result<Vec<State>> {
 
 impl State {
     /// Overwrites its file, which keeps its owner and needs no space.
-    fn write(&self) -> Result<()> {
+    pub fn write(&self) -> Result<()> {
         let dir = self.path.with_file_name("");
         fs::create_dir_all(&dir)?;
         let mut options = fs::File::options();
@@ -138,7 +154,7 @@ impl State {
 }
 
 /// Fails if another VM uses a file that the rollback would change.
-fn ensure_own(managed: &Managed, disks: &[Disk], states: &[State]) -> Result<()> {
+pub fn ensure_own(managed: &Managed, disks: &[Disk], states: &[State]) -> Result<()> {
     let users = managed.others()?;
     let of_disks = disks.iter().map(|disk| PathBuf::from(decode(&disk.shown())));
     for path in of_disks.chain(states.iter().map(|state| state.path.clone())) {
@@ -149,7 +165,8 @@ fn ensure_own(managed: &Managed, disks: &[Disk], states: &[State]) -> Result<()>
     Ok(())
 }
 
-fn set_marks(disks: &[Disk], name: Option<&str>) -> Result<()> {
+/// While a disk has a mark, no VM starts with it.
+pub fn set_marks(disks: &[Disk], name: Option<&str>) -> Result<()> {
     let value = name.map(str::as_bytes);
     disks.iter().try_for_each(|disk| disk.set_xattr(ROLLBACK_XATTR, value))?;
     points::sync(disks)
@@ -170,14 +187,7 @@ pub fn run(
     let saved = snapshot.vm()?;
     let is_idle = managed.ensure_not_elsewhere().and_then(|()| managed.ensure_current_state());
     is_idle.and_then(|()| managed.fetch()).with_context(unchanged)?;
-    let text = definition(&managed, &snapshot, &saved).with_context(unchanged)?;
-    require!(
-        managed.ha.is_none() || !has_local_state(&Xml::parse(&text)?.files())?,
-        Unsupported,
-        "{vm} had state on one machine then, which HA refuses; nothing was done. Run {remove} \
-         first",
-        remove = advice!("lunfs ha remove {}", vm)
-    );
+    let text = definition(&managed, disks, &saved).with_context(unchanged)?;
     let states = states(&text, &saved)?;
     let check = || {
         managed.ensure_stopped()?;
@@ -185,9 +195,12 @@ pub fn run(
     };
     check().and_then(|()| ensure_own(&managed, disks, &states)).with_context(unchanged)?;
     let mut detached = managed.drives()?;
-    for shown in disks.iter().map(Disk::shown).filter(|_| !with_detached) {
+    let former = Vec::from_iter(managed.former_disks()?.iter().map(Disk::shown));
+    for shown in disks.iter().map(Disk::shown) {
         require!(
-            detached.iter().any(|(_, own)| own.shown() == shown),
+            with_detached
+                || former.contains(&shown)
+                || detached.iter().any(|(_, own)| own.shown() == shown),
             Invalid,
             "{shown} was detached from {vm} after that snapshot, and would lose its later changes \
              too; nothing was done. --with-detached accepts that"
@@ -196,6 +209,10 @@ pub fn run(
     let kept =
         Vec::from_iter(Xml::parse(&text)?.files().iter().filter_map(|file| file.existing().ok()?));
     detached.retain(|(_, disk)| kept.iter().all(|path| encode(path) != disk.shown()));
+    if disks.iter().any(|disk| former.contains(&disk.shown())) {
+        // First: after a crash in between, the later snapshots would be out of reach.
+        managed.add_former_disks(&Vec::from_iter(detached.iter().map(|(_, disk)| disk)))?;
+    }
 
     let was_settled = disks.iter().all(|disk| ensure_settled(Some(vm), disk).is_ok());
     let unfinished = || {

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use lunfs_cli::vm::NamedSnapshot;
-use lunfs_cli::vm_output::{TakenSnapshot, VmSnapshot, VmSnapshots};
+use lunfs_cli::vm_output::{VmSnapshot, VmSnapshots};
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
-use lunfs_client::terminal::out::errln;
+use lunfs_client::terminal::out::{errln, yes_or_no};
 use lunfs_client::terminal::table::Table;
 use lunfs_mover::plan::OF_VM;
 use lunfs_mover::points::{self, NewPoint, Point};
@@ -38,7 +38,7 @@ pub struct Snapshot {
     defect: Option<String>,
 }
 
-fn has_snapshot(disk: &Disk, full_name: &str) -> Result<bool> {
+pub fn has_snapshot(disk: &Disk, full_name: &str) -> Result<bool> {
     let versions = disk.find_history()?.map(|history| history.versions).unwrap_or_default();
     Ok(versions.iter().any(|version| version.name == full_name))
 }
@@ -144,20 +144,24 @@ impl Snapshot {
             created_ms: self.disks[0].version(&self.full_name)?.created_ms(),
             disks: self.disks.iter().map(Disk::shown).collect(),
             defect: self.defect.clone(),
+            // A damaged definition must not keep it from being listed and deleted.
+            frozen: self.vm().is_ok_and(|vm| vm.is_frozen),
         })
     }
 }
 
+/// The disks that may have its snapshots.
 fn disks_of(managed: &Managed) -> Result<Vec<Disk>> {
-    Ok(managed.drives()?.into_iter().map(|(_, disk)| disk).collect())
+    let drives = managed.drives()?.into_iter().map(|(_, disk)| disk);
+    Ok(drives.chain(managed.former_disks()?).collect())
 }
 
 /// The disks of a VM that it writes, and no other VM may.
 pub fn source_of(managed: &Managed) -> Result<Source> {
     let name = &managed.vm.name;
     let drives = managed.drives()?;
-    let Source { disks, names, vm } = Source::of(managed.vm.clone())?;
-    let mut source = Source { disks: Vec::new(), names: Vec::new(), vm };
+    let Source { disks, names, vm, extras } = Source::of(managed.vm.clone())?;
+    let mut source = Source { disks: Vec::new(), names: Vec::new(), vm, extras };
     for (disk, stored) in disks.into_iter().zip(names) {
         let is_same = |other: &Disk| other.shown() == disk.shown();
         if is_shared(&disk)? {
@@ -179,7 +183,8 @@ pub fn take(managed: &Managed, source: &Source, full_name: &str) -> Result<(Save
     let mut instant = Source::snapshot_held(managed, &disks, full_name)
         .inspect_err(|_| discard(source, full_name))?;
     let definition = instant.definition.take().expect("the source is a VM");
-    Ok((SavedVm { definition, disks: source.names.clone() }, instant))
+    let is_frozen = instant.is_frozen;
+    Ok((SavedVm { definition, disks: source.names.clone(), is_frozen }, instant))
 }
 
 /// Deletes the snapshot that this command has taken.
@@ -191,13 +196,11 @@ pub fn discard(source: &Source, full_name: &str) {
     }
 }
 
-/// Runs `lunfs vm snapshot create`.
-pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<()> {
-    let managed = Managed::for_task(vm, Task::Snapshot(name), Access::Change)?;
-    let not_taken = || format!("no snapshot of {vm} was taken");
-    let source = source_of(&managed).with_context(not_taken)?;
+/// Gives a VM a snapshot of the disks of a source.
+pub fn create_of(managed: &Managed, source: Source, name: &str) -> Result<(Snapshot, Instant)> {
+    let not_taken = || format!("no snapshot of {} was taken", managed.vm.name);
     let full_name = format!("{OF_VM}{name}");
-    for disk in disks_of(&managed)? {
+    for disk in disks_of(managed)? {
         require!(
             !has_snapshot(&disk, &full_name)?,
             Exists,
@@ -208,7 +211,7 @@ pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<
     // First: after a crash, the record of an earlier snapshot of this name would pass for its own.
     source.disks.iter().try_for_each(|disk| points::forget(disk, &full_name))?;
     points::sync(&source.disks)?;
-    let (saved, instant) = take(&managed, &source, &full_name).with_context(not_taken)?;
+    let (saved, instant) = take(managed, &source, &full_name).with_context(not_taken)?;
     let record = || {
         let definition = saved.encode()?;
         let new = NewPoint {
@@ -220,8 +223,15 @@ pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<
         points::add(&source.disks, new).and_then(|_| points::sync(&source.disks))
     };
     record().inspect_err(|_| discard(&source, &full_name)).with_context(not_taken)?;
-    let snapshot = Snapshot { full_name, disks: source.disks, defect: None };
-    let row = TakenSnapshot { snapshot: snapshot.row(&managed)?, frozen: instant.is_frozen };
+    Ok((Snapshot { full_name, disks: source.disks, defect: None }, instant))
+}
+
+/// Runs `lunfs vm snapshot create`.
+pub fn create(NamedSnapshot { vm, name }: &NamedSnapshot, json: bool) -> Result<()> {
+    let managed = Managed::for_task(vm, Task::Snapshot(name), Access::Change)?;
+    let source = source_of(&managed).with_context(|| format!("no snapshot of {vm} was taken"))?;
+    let (snapshot, instant) = create_of(&managed, source, name)?;
+    let row = snapshot.row(&managed)?;
     let state = match (managed.is_running(), instant.is_frozen) {
         (false, _) => "",
         (true, true) => ", with frozen file systems",
@@ -252,12 +262,12 @@ pub fn all_of(managed: &Managed) -> Result<Vec<VmSnapshot>> {
 /// Runs `lunfs vm snapshot list`.
 pub fn list(vm: &str, json: bool) -> Result<()> {
     let snapshots = all_of(&Managed::for_task(vm, Task::ListSnapshots, Access::Read)?)?;
-    let mut table = Table::new(&["snapshot", "created", ">disks", ""]);
-    for VmSnapshot { name, created_ms, disks, defect, .. } in &snapshots {
+    let mut table = Table::new(&["snapshot", "created", ">disks", "frozen", ""]);
+    for VmSnapshot { name, created_ms, disks, defect, frozen, .. } in &snapshots {
         let created =
             jiff::Timestamp::from_millisecond((*created_ms).cast_signed())?.strftime("%F %T UTC");
         let defect = defect.as_ref().map(|why| format!("incomplete: {why}")).unwrap_or_default();
-        table.add(&[name, &created, &disks.len(), &defect]);
+        table.add(&[name, &created, &disks.len(), &yes_or_no(Some(*frozen)), &defect]);
     }
     super::print(json, VmSnapshots { snapshots }, table.lines());
     Ok(())
@@ -291,6 +301,15 @@ pub fn delete(
             deleted
         })?;
     }
-    super::print(json, row, [format!("the snapshot {name} of {vm} is deleted")]);
+    let mut lines = vec![format!("the snapshot {name} of {vm} is deleted")];
+    for disk in managed.former_disks()? {
+        if disk.history()?.versions.iter().all(|version| !version.name.starts_with(OF_VM)) {
+            let delete = advice!("lunfs disk delete {}", disk.shown());
+            lines.push(format!(
+                "{vm} no longer needs the disk that a restore has replaced: {delete}"
+            ));
+        }
+    }
+    super::print(json, row, lines);
     Ok(())
 }

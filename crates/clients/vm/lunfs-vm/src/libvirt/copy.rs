@@ -75,6 +75,9 @@ impl Xml<'_> {
     }
 
     fn set_variables(&self, path: &str) -> Vec<Edit> {
+        if let Some(old) = self.varstore() {
+            return vec![(old.range_value(), escape(path))];
+        }
         let Some(os) = child(self.domain(), "os") else { return Vec::new() };
         match child(os, "nvram").map(|nvram| Layer::of(nvram).ok_or(nvram)) {
             Some(Ok(layer)) => layer.set_path(path),
@@ -108,12 +111,15 @@ impl Xml<'_> {
         for disk in &new.disks {
             point(&|layer| disk.replaces(layer), &disk.path);
         }
-        if let Some(path) = &new.variables {
+        if let Some(path) = new.variables.as_ref().filter(|_| self.varstore().is_none()) {
             point(&|layer| layer.node.has_tag_name("nvram"), path);
         }
         let is_local = matches!(self.tpm_state(), Some(TpmState::Local(_)));
         if let Some(path) = new.tpm.as_ref().filter(|_| !is_local) {
             point(&|layer| layer.node.has_tag_name("backend"), path);
+        }
+        if let Some(path) = new.variables.as_ref().filter(|_| self.varstore().is_some()) {
+            edits.extend(self.set_variables(path));
         }
         // With it, a restored copy of a node would write beside the cluster that still runs.
         let is_restored = |layer: &Layer<'_>| new.disks.iter().any(|disk| disk.replaces(layer));
@@ -143,6 +149,7 @@ mod tests {
         for (nvram, source) in [
             ("", ""),
             ("<nvram template='/t'/>", "<source type='dir' path='/old'/>"),
+            ("<loader type='rom'/><varstore path='/old'/>", ""),
             ("<nvram>/old</nvram>", "<source type='file' path='/old'/>"),
             ("<nvram type='file'><source file='/old'/></nvram>", ""),
         ] {

@@ -46,7 +46,12 @@ pub(super) fn virsh(arguments: &[&str], input: &str) -> Result<String> {
         "hostname" | "pool-list" => "10s",
         _ => command::LIMIT,
     };
-    let output = command::output(limit, &[&VIRSH, arguments].concat(), input)?;
+    let mut words = [&VIRSH, arguments].concat();
+    if arguments[0] == "domfsthaw" {
+        // The default level, at which it tells how many file systems it has found frozen.
+        words[1] = "--debug=4";
+    }
+    let output = command::output(limit, &words, input)?;
     output.text(&format!("virsh {}", arguments[0]))
 }
 

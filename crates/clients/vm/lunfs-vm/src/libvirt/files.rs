@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lunfs_client::failure::if_found;
 use lunfs_client::local_files::{names_in, read};
 use lunfs_paths::resolve;
-use roxmltree::Node;
+use roxmltree::{Attribute, Node};
 
 use super::domain::{DEFINED, SNAPSHOTS};
 use super::pools::{self, PoolKind};
@@ -111,6 +111,7 @@ impl Xml<'_> {
     pub fn files(&self) -> Vec<File> {
         let mut files = Vec::from_iter(self.layers().filter_map(|layer| file_of(&layer)));
         let direct = |role, path: &str| File::new(role, Attachment::Direct(path.into()));
+        files.splice(..0, self.varstore().map(|path| direct(Role::Variables, path.value())));
         match self.tpm_state() {
             Some(TpmState::Local(path)) => files.push(direct(Role::Tpm, &path)),
             Some(TpmState::InDirectory(name)) => {
@@ -136,6 +137,11 @@ impl Xml<'_> {
             ..File::new(Role::Other, Attachment::Device(name))
         }));
         files
+    }
+
+    /// The path of the variables that QEMU serves to a UEFI without flash memory.
+    pub(super) fn varstore(&self) -> Option<Attribute<'_, '_>> {
+        child(child(self.domain(), "os")?, "varstore")?.attribute_node("path")
     }
 
     /// Whether libvirt chooses a UEFI that stores variables.

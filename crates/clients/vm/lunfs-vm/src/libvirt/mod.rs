@@ -42,13 +42,18 @@ use lunfs_client::terminal::out::errln;
 use lunfs_rules::advice;
 use lunfs_rules::quoted;
 
+use self::domain::virsh;
 pub use self::domain::{Domain, RUNNING, define, defined, has_daemon, ping, running, started};
-use self::domain::{VIRSH, virsh};
 pub use self::files::{DirectFiles, direct_files};
 pub use self::standby::ClonedDomain;
 pub use self::xml::{TPM_STATES, TpmState, Xml};
-use crate::manager::{Claim, Commands, Hypervisor, NewVm, Pause, Preferred};
+use crate::manager::{Claim, Hypervisor, NewVm, Outcome, Pause, Preferred};
 use crate::vm::{Attachment, File, Role, Vm};
+
+/// virsh tells its errors apart only by their text. This one passes on that of a guest's agent.
+const AGENT_ERROR: &str = "unable to execute QEMU agent command";
+/// After these, no command has reached the guest.
+const NOT_SENT: [&str; 3] = ["state change lock", "agent is not connected", "is not running"];
 
 /// This machine's libvirt.
 pub struct Libvirt;
@@ -72,12 +77,7 @@ pub fn adopt(name: &str, definition: &str, attachment: Option<Preferred>) -> Res
     Ok(())
 }
 
-/// The command that adds the domain in a file, for people.
-pub fn define_command(path: &str) -> String {
-    format!("virsh define {}", quoted(path))
-}
-
-/// The same, with its files switched to their exports.
+/// The command that adds the domain in a file, with exports for its files, for people.
 pub fn define_with_exports_command(path: &str) -> String {
     format!("lunfs libvirt-xml <{} | virsh define /dev/stdin", quoted(path))
 }
@@ -106,6 +106,20 @@ fn files_with_paths(xml: &Xml<'_>) -> Vec<File> {
         };
     }
     files
+}
+
+fn says(error: &anyhow::Error, texts: &[&str]) -> bool {
+    let message = format!("{error:#}");
+    texts.iter().any(|text| message.contains(text))
+}
+
+/// Describes the job that could take a guest away, or end its pause.
+fn job_of(domain: &Domain) -> Result<Option<String>> {
+    let Some(status) = domain.status()? else { return Ok(None) };
+    match Xml::parse(&status)?.job() {
+        None | Some("backup") => Ok(None),
+        Some(job) => Ok(Some(format!("libvirt has the job `{job}` for it"))),
+    }
 }
 
 fn is_shut_off(name: &str) -> Result<bool> {
@@ -153,32 +167,46 @@ impl Hypervisor for Libvirt {
         Ok(Domain::named(name).run("domstate", &[], "")?.trim() == "running")
     }
 
-    fn ensure_undisturbed(&self, vm: &Vm, _: Pause) -> Result<()> {
-        let mut status = Domain::named(&vm.name).status()?;
-        // virsh also takes a number or a UUID for a name.
-        if let (None, Some(uuid)) = (&status, &vm.uuid) {
-            status = Domain::with_uuid(uuid)?.map_or(Ok(None), |domain| domain.status())?;
-        }
-        let Some(status) = status else { return Ok(()) };
-        match Xml::parse(&status)?.job() {
-            None | Some("backup") => Ok(()),
-            Some(job) => refuse!(Busy, "libvirt has the job `{job}` for it"),
+    fn pause(&self, name: &str, pause: Pause) -> Result<Outcome> {
+        let domain = Domain::named(name);
+        let verb = match pause {
+            // The hook of a later migration waits for the VM's lock.
+            Pause::Tasks => return Ok(job_of(&domain)?.map_or(Outcome::Done, Outcome::Refused)),
+            Pause::Freeze => "domfsfreeze",
+            Pause::Suspend => "suspend",
+        };
+        match domain.run(verb, &[], "") {
+            Ok(_) => Ok(Outcome::Done),
+            Err(why) if says(&why, &[AGENT_ERROR]) || says(&why, &NOT_SENT) => {
+                Ok(Outcome::Refused(format!("{why:#}")))
+            }
+            Err(why) => Err(why),
         }
     }
 
-    fn commands(&self, name: &str, pause: Pause) -> Commands {
+    fn resume(&self, name: &str, pause: Pause) -> Result<Outcome> {
         let domain = Domain::named(name);
-        let command = |verb: &str| {
-            let words = VIRSH.into_iter().chain([verb, "--domain", domain.id()]);
-            words.map(String::from).collect()
-        };
         match pause {
-            Pause::Freeze => Commands { begin: command("domfsfreeze"), end: command("domfsthaw") },
-            Pause::Suspend => Commands { begin: command("suspend"), end: command("resume") },
+            Pause::Tasks => Ok(Outcome::Done),
+            Pause::Suspend => domain.run("resume", &[], "").map(|_| Outcome::Done),
+            Pause::Freeze => match domain.run("domfsthaw", &[], "") {
+                Ok(said) if said.starts_with("Thawed 0 ") => Ok(Outcome::Lapsed),
+                Ok(_) => Ok(Outcome::Done),
+                Err(why) if says(&why, &[AGENT_ERROR]) => Ok(Outcome::Lapsed),
+                Err(why) => Err(why),
+            },
         }
+    }
+
+    fn resume_command(&self, name: &str, pause: Pause) -> String {
+        let verb = if pause == Pause::Freeze { "domfsthaw" } else { "resume" };
+        format!("virsh {verb} {}", quoted(name))
     }
 
     fn is_held(&self, name: &str, pause: Pause) -> Result<bool> {
+        if pause == Pause::Tasks {
+            return Ok(false);
+        }
         let state = match Domain::named(name).run("domstate", &["--reason"], "") {
             Err(_) if self.claim_on(name)? == Claim::Free => return Ok(false),
             state => state?,
@@ -187,7 +215,7 @@ impl Hypervisor for Libvirt {
             _ if state.starts_with("shut off") => {
                 Ok(state.contains("migrated") || state.contains("saved"))
             }
-            Pause::Suspend => Ok(!state.starts_with("running")),
+            Pause::Suspend | Pause::Tasks => Ok(!state.starts_with("running")),
             // A frozen agent refuses this. Asking it for its state would taint the domain.
             Pause::Freeze => Ok(!Domain::named(name).run("domtime", &[], "")?.contains("Time:")),
         }

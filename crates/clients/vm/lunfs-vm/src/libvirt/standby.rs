@@ -143,6 +143,23 @@ impl Xml<'_> {
         self.edited(unwanted.map(|drive| removal(drive.node)).collect())
     }
 
+    /// Its text with the cable of each NIC pulled.
+    pub fn with_links_down(&self) -> String {
+        let mut edits = Vec::new();
+        for nic in self.devices().filter(|device| device.has_tag_name("interface")) {
+            let text = self.domain().document().input_text();
+            let parts = nic.children().filter(|part| !part.has_tag_name("link"));
+            let parts = String::from_iter(parts.map(|part| &text[part.range()]));
+            let attributes = nic.attributes().map(|own| format!(" {}", &text[own.range()]));
+            let attributes = String::from_iter(attributes);
+            edits.push((
+                nic.range(),
+                format!("<interface{attributes}>{parts}<link state='down'/></interface>"),
+            ));
+        }
+        self.edited(edits)
+    }
+
     /// Its text with this name.
     pub fn with_name(&self, name: &str) -> String {
         let replaced = |old: Node<'_, '_>| (old.range(), format!("<name>{}</name>", escape(name)));

@@ -53,6 +53,8 @@ pub struct VmCopy<'a> {
     pub volumes: &'a BTreeMap<String, String>,
     /// Tells the guest that it has gone back in time.
     pub generation: u128,
+    /// Its original may still exist.
+    pub is_beside: bool,
 }
 
 pub(super) fn entry(line: &str) -> Option<(&str, &str)> {
@@ -75,7 +77,20 @@ fn storage_of(volume: &str) -> Option<&str> {
     Some(storage)
 }
 
-fn is_off(value: &str) -> bool {
+/// The line `meta` without the identity that is unique in a cluster.
+pub(super) fn meta_of_copy(list: &str) -> Option<String> {
+    let is_kept = |part: &&str| !part.starts_with("uid=") && !part.starts_with("rtime=");
+    let kept = Vec::from_iter(list.split(',').filter(is_kept)).join(",");
+    (!kept.is_empty()).then(|| format!("meta: {kept}"))
+}
+
+/// A number as a UUID.
+pub(super) fn as_uuid(number: u128) -> String {
+    let hex = format!("{number:032x}");
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &hex[range]).join("-")
+}
+
+pub(super) fn is_off(value: &str) -> bool {
     ["0", "no", "off", "false"].iter().any(|off| value.eq_ignore_ascii_case(off))
 }
 
@@ -172,10 +187,9 @@ impl<'t> Config<'t> {
                 })
             }
             (_, Some((key, _))) if TRANSIENT.contains(&without_number(key)) => None,
+            (_, Some(("meta", list))) if copy.is_beside => meta_of_copy(list),
             (_, Some(("vmgenid", old))) if old != "0" => {
-                let hex = format!("{:032x}", copy.generation);
-                let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &hex[range]);
-                Some(format!("vmgenid: {}", parts.join("-")))
+                Some(format!("vmgenid: {}", as_uuid(copy.generation)))
             }
             _ => Some(line.into()),
         };
@@ -212,7 +226,7 @@ mod tests {
         let names = Config(TEXT).file_names(7, 8).into_iter();
         let volumes = &names.map(|(key, name)| (key.into(), format!("ds9:8/{name}"))).collect();
         assert_eq!(
-            Config(TEXT).of_copy(&VmCopy { vmid: 8, volumes, generation: 10 }),
+            Config(TEXT).of_copy(&VmCopy { vmid: 8, volumes, generation: 10, is_beside: true }),
             "#scsi9%3A a note\nagent: 1\nefidisk0: ds9:8/vm-8-disk-0.raw,size=528K\n\
              ide0: ds9:8/vm-8-cloudinit.raw,media=cdrom\nide2: ds1:iso/a.iso,media=cdrom\n\
              scsi0: discard=on,file=ds9:8/vm-8-disk-2.raw\nscsi1: ds9:8/vm-8-disk-3.raw\n\

@@ -6,20 +6,19 @@
 //! | `standby` | switches a configuration to what another site has |
 //! | `setup` | what a node needs for a volume |
 //! | `new` | reserves the ID of a new VM, and completes that |
+//! | `pauses` | locks a VM, and holds its guest still |
 //! | [`autostart`] | starts the guests that have lacked a volume at boot |
-//!
-//! The lock of a VM is the `flock` that each of Proxmox's commands takes before it changes or moves
-//! the configuration. Long tasks then write a `lock:` into that, and let the `flock` go.
 
 pub mod autostart;
 pub mod cluster;
 pub mod config;
 mod new;
+mod pauses;
 pub(crate) mod setup;
 mod standby;
 
 use std::collections::BTreeMap;
-use std::fs::{self, TryLockError};
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -28,29 +27,26 @@ use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::local_files::{names_in, read};
 use lunfs_client::process::Process;
-use lunfs_client::wait::poll;
 use lunfs_disks::finish;
-use lunfs_paths::resolve;
+use lunfs_paths::{resolve, series};
 use lunfs_rules::advice;
+use lunfs_sys::text::encode;
 
 use self::cluster::{GUESTS, STORAGES, Storage};
 use self::config::{Config, Drive, DriveKind};
 pub use self::new::{discard_commands, register_commands};
+pub(crate) use self::pauses::lock;
 use crate::command;
-use crate::manager::{Claim, Commands, Hypervisor, LOCK_TIMEOUT, NewVm, Pause};
+use crate::manager::{Claim, Hypervisor, NewVm, Outcome, Pause};
 use crate::vm::{Attachment, File, Role, Vm};
 
 /// The configurations of this node's VMs.
 const CONFIGS: &str = "/etc/pve/qemu-server";
 const HA_RESOURCES: &str = "/etc/pve/ha/resources.cfg";
-const LOCKS: &str = "/run/lock/qemu-server";
 /// The PID files of qemu-server.
 const RUNNING: &str = "/var/run/qemu-server";
 /// While a VM has one of these locks, its disks may be incomplete.
 const UNSETTLED: [&str; 4] = ["create", "clone", "rollback", "destroyed"];
-/// Sends a command to the QEMU of a VM. `qm suspend` and `qm resume` would wait for our lock.
-const MONITOR: [&str; 4] =
-    ["perl", "-MPVE::QemuServer::Monitor", "-e", "PVE::QemuServer::Monitor::mon_cmd(@ARGV)"];
 
 /// This node.
 pub struct Proxmox;
@@ -68,6 +64,11 @@ pub fn name_of(vmid: u32) -> String {
 /// The reverse of [`name_of`].
 pub fn vmid_in(name: &str) -> Option<u32> {
     name.strip_prefix("vm/")?.parse().ok()
+}
+
+/// The name of the VM that a user means: on a node, a number is an ID.
+pub fn name_for(word: &str) -> String {
+    word.parse().ok().filter(|_| is_node()).map_or_else(|| word.into(), name_of)
 }
 
 fn id_of(name: &str) -> u32 {
@@ -178,6 +179,23 @@ pub fn storages() -> Result<Option<Vec<Storage>>> {
     Ok(read(STORAGES)?.as_deref().map(cluster::storages))
 }
 
+/// The volume ID of a file in the images of a storage, or else its path.
+pub fn volume_of(path: &str) -> Result<String> {
+    let [file, owner, _] = *Vec::from_iter(path.rsplitn(3, '/')) else { return Ok(path.into()) };
+    for storage in storages()?.unwrap_or_default() {
+        let volume = format!("{}:{owner}/{file}", storage.id);
+        if storage.file_of(&volume).is_some_and(|own| series::is_same(&encode(own), path)) {
+            return Ok(volume);
+        }
+    }
+    Ok(path.into())
+}
+
+/// Takes a snapshot of a VM.
+pub fn snapshot(vmid: u32, name: &str) -> Result<()> {
+    command::run(&["qm", "snapshot", &vmid.to_string(), name]).map(drop)
+}
+
 /// The version of its QEMU, if this machine is a node.
 pub fn installed_qemu() -> Option<(u32, u32)> {
     Path::new(GUESTS).exists().then_some(())?;
@@ -274,24 +292,30 @@ fn status_of(vmid: u32) -> Result<String> {
     Ok(status.trim().trim_start_matches("status: ").into())
 }
 
-/// `thawed`, `frozen`, or the error of the guest's agent.
-fn freeze_status(vmid: u32) -> Result<String> {
-    let status = command::run(&["qm", "guest", "cmd", &vmid.to_string(), "fsfreeze-status"])?;
-    Ok(Vec::from_iter(status.split_whitespace()).join(" "))
+fn described(vmid: u32, definition: String) -> Result<Vm> {
+    let config = Config(&definition);
+    if let Some(lock) = config.value("lock").filter(|lock| UNSETTLED.contains(lock)) {
+        refuse!(Busy, "it has the lock `{lock}`, so its disks may be incomplete");
+    }
+    Ok(Vm {
+        name: name_of(vmid),
+        vmid: Some(vmid),
+        uuid: config.uuid(),
+        firewall: read(firewall_path(vmid))?,
+        has_agent: config.may_freeze(),
+        files: files(&definition)?,
+        pending: Vec::new(),
+        is_absent: false,
+        definition,
+    })
 }
 
-/// Keeps a VM on this node until the result is closed, and keeps other holders out.
-pub(crate) fn lock(name: &str) -> Result<fs::File> {
-    let path = format!("{LOCKS}/lock-{}.conf", id_of(name));
-    let open = |()| fs::File::options().append(true).create(true).open(&path);
-    let file = fs::create_dir_all(LOCKS).and_then(open);
-    let file = file.with_context(|| format!("cannot open {path}"))?;
-    let attempt = || match file.try_lock() {
-        Err(TryLockError::WouldBlock) => None,
-        result => Some(result),
-    };
-    poll(LOCK_TIMEOUT, attempt).context("a command of Proxmox VE holds its lock")??;
-    Ok(file)
+/// Reads a VM of the cluster.
+pub fn describe_on_any_node(name: &str) -> Result<Vm> {
+    let vmid = id_of(name);
+    let definition = configs()?.remove(&vmid);
+    let definition = definition.with_context(|| format!("Proxmox VE has no VM {vmid}"))?;
+    Ok(Vm { is_absent: !own_ids()?.contains(&vmid), ..described(vmid, definition)? })
 }
 
 impl Hypervisor for Proxmox {
@@ -309,22 +333,7 @@ impl Hypervisor for Proxmox {
 
     fn describe(&self, name: &str) -> Result<Vm> {
         let vmid = id_of(name);
-        let definition = read_config(vmid)?;
-        let config = Config(&definition);
-        if let Some(lock) = config.value("lock").filter(|lock| UNSETTLED.contains(lock)) {
-            refuse!(Busy, "it has the lock `{lock}`, so its disks may be incomplete");
-        }
-        Ok(Vm {
-            name: name.into(),
-            vmid: Some(vmid),
-            uuid: config.uuid(),
-            firewall: read(firewall_path(vmid))?,
-            has_agent: config.may_freeze(),
-            files: files(&definition)?,
-            pending: Vec::new(),
-            is_absent: false,
-            definition,
-        })
+        described(vmid, read_config(vmid)?)
     }
 
     fn uuid_of(&self, name: &str) -> Result<Option<String>> {
@@ -335,46 +344,31 @@ impl Hypervisor for Proxmox {
         Ok(status_of(id_of(name))? == "running")
     }
 
-    fn ensure_undisturbed(&self, vm: &Vm, pause: Pause) -> Result<()> {
-        match (Config(&vm.definition).value("lock"), pause) {
-            (None, Pause::Suspend) => Ok(()),
-            (Some(lock), _) => refuse!(Busy, "the VM has the lock `{lock}`"),
-            (None, Pause::Freeze) => match &*freeze_status(id_of(&vm.name))? {
-                "thawed" => Ok(()),
-                state => {
-                    refuse!(Busy, "another program may thaw its file systems, which are {state}")
-                }
-            },
-        }
+    fn pause(&self, name: &str, pause: Pause) -> Result<Outcome> {
+        pauses::begin(id_of(name), pause)
     }
 
-    fn commands(&self, name: &str, pause: Pause) -> Commands {
-        let vmid = id_of(name).to_string();
-        let (program, begin, end) = match pause {
-            Pause::Freeze => (&["qm", "guest", "cmd"][..], "fsfreeze-freeze", "fsfreeze-thaw"),
-            Pause::Suspend => (&MONITOR[..], "stop", "cont"),
-        };
-        let command =
-            |verb| program.iter().chain(&[&*vmid, verb]).map(ToString::to_string).collect();
-        Commands { begin: command(begin), end: command(end) }
+    fn resume(&self, name: &str, pause: Pause) -> Result<Outcome> {
+        pauses::end(id_of(name), pause)
+    }
+
+    fn resume_command(&self, name: &str, pause: Pause) -> String {
+        let vmid = id_of(name);
+        match pause {
+            Pause::Suspend => format!("qm resume {vmid} --skiplock"),
+            Pause::Freeze => format!("qm guest cmd {vmid} fsfreeze-thaw"),
+            Pause::Tasks => format!("qm unlock {vmid}"),
+        }
     }
 
     fn is_held(&self, name: &str, pause: Pause) -> Result<bool> {
         let vmid = id_of(name);
-        if self.claim_on(name)? == Claim::Free {
+        if self.claim_on(name)? == Claim::Free
+            || pause != Pause::Tasks && status_of(vmid)? == "stopped"
+        {
             return Ok(false);
         }
-        match (&*status_of(vmid)?, pause) {
-            ("stopped", _) => Ok(false),
-            // `qm status` also says `running` if QEMU does not answer.
-            (_, Pause::Suspend) => {
-                let query = format!("print {}->{{status}}", MONITOR[3]);
-                let vmid = vmid.to_string();
-                let words = [&MONITOR[..3], &[&query, &vmid, "query-status"]].concat();
-                Ok(command::run(&words)?.trim() != "running")
-            }
-            (_, Pause::Freeze) => Ok(freeze_status(vmid)? != "thawed"),
-        }
+        pauses::is_held(vmid, pause)
     }
 
     fn claim_on(&self, name: &str) -> Result<Claim> {
@@ -406,7 +400,7 @@ impl Hypervisor for Proxmox {
     }
 
     fn install(&self, name: &str, definition: &str) -> Result<()> {
-        let _lock = lock(name)?;
+        let _lock = pauses::lock_config(id_of(name))?;
         new::install(id_of(name), definition)
     }
 

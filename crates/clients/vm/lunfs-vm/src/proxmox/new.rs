@@ -95,7 +95,7 @@ pub(super) fn install(vmid: u32, definition: &str) -> Result<()> {
     }
 }
 
-fn replace(path: &str, definition: &str) -> Result<()> {
+pub(super) fn replace(path: &str, definition: &str) -> Result<()> {
     let draft = Draft::of(path.as_ref(), definition.as_bytes(), 0o640);
     let written = draft.and_then(|draft| draft.replace(Outlives::Boot));
     written.map(drop).with_context(|| format!("cannot write {path}"))

@@ -1,10 +1,17 @@
 //! The configuration of a VM at another site: for a failover, and for a test of that. No I/O.
 
-use super::config::{Config, Drive, DriveKind, entry, without_number};
+use anyhow::Result;
+use lunfs_client::failure::{refuse, require};
+
+use super::config::{
+    Config, Drive, DriveKind, as_uuid, entry, is_off, meta_of_copy, without_number,
+};
 
 /// The keys that a test lacks: it reaches nothing outside itself, and can be removed.
 const NOT_FOR_TESTS: [&str; 9] =
     ["net", "hostpci", "usb", "parallel", "virtiofs", "args", "hookscript", "onboot", "protection"];
+/// The keys that a VM lacks beside its original, which has those devices, or must start instead.
+const EXCLUSIVE: [&str; 5] = ["hostpci", "usb", "parallel", "virtiofs", "onboot"];
 /// The sections that hold no snapshot.
 const NO_SNAPSHOTS: [&str; 2] = ["[PENDING]", "[special:"];
 
@@ -28,10 +35,59 @@ impl Config<'_> {
         let line_of = |line: &str| match entry(line) {
             Some((key, _)) if NOT_FOR_TESTS.contains(&without_number(key)) => None,
             Some((key, to)) if without_number(key) == "serial" && to != "socket" => None,
+            Some(("meta", list)) => meta_of_copy(list).map(|line| line + "\n"),
             Some(("name", name)) => Some(format!("name: {name}-test\n")),
             _ => Some(format!("{line}\n")),
         };
         self.lines().filter_map(line_of).collect()
+    }
+
+    /// The text of a copy with a UUID and MAC addresses of its own, and with its NICs down.
+    pub fn of_stranger(self, mut random: impl FnMut() -> u128) -> String {
+        let mut text = String::new();
+        for line in self.lines() {
+            let changed = match entry(line) {
+                Some((key, list)) if without_number(key) == "net" => {
+                    let [a, b, c, d, e, ..] = random().to_le_bytes();
+                    let mac = format!("02:{a:02X}:{b:02X}:{c:02X}:{d:02X}:{e:02X}");
+                    let renewed = |part: &str| match part.split_once('=') {
+                        Some((name, old)) if old.split(':').count() == 6 => format!("{name}={mac}"),
+                        _ => part.into(),
+                    };
+                    let parts = list.split(',').filter(|part| !part.starts_with("link_down="));
+                    format!("{key}: {},link_down=1", Vec::from_iter(parts.map(renewed)).join(","))
+                }
+                Some(("smbios1", _)) => format!("smbios1: uuid={}", as_uuid(random())),
+                Some((key, _)) if EXCLUSIVE.contains(&without_number(key)) => continue,
+                _ => line.into(),
+            };
+            text += &(changed + "\n");
+        }
+        text
+    }
+
+    /// Fails unless a restore may replace its disks.
+    pub fn ensure_replaceable(self) -> Result<()> {
+        if let Some(lock) = self.value("lock") {
+            refuse!(Busy, "it has the lock `{lock}`. If no task has that, run `qm unlock`");
+        }
+        let is_protected = self.value("protection").is_some_and(|on| !is_off(on));
+        require!(!is_protected, Denied, "it has the option `protection`");
+        Ok(())
+    }
+
+    /// The lines that keep its place among its snapshots, and these volumes as unused ones.
+    pub fn lines_for_successor(self, unused: &[String]) -> String {
+        let mut text =
+            String::from_iter(self.value("parent").map(|name| format!("parent: {name}\n")));
+        // Proxmox VE counts no volume of a snapshot as unused.
+        let snapshots = self.snapshots();
+        let unused = unused.iter().filter(|volume| !snapshots.contains(*volume));
+        let free = (0u32..)
+            .map(|number| format!("unused{number}"))
+            .filter(|key| self.value(key).is_none());
+        text.extend(unused.zip(free).map(|(volume, key)| format!("{key}: {volume}\n")));
+        text
     }
 
     /// Its text, with what is never sent of the configuration that it replaces: the drives that

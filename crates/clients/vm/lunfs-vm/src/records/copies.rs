@@ -1,6 +1,6 @@
 //! Keeps this machine's libvirt and the records in step.
 //!
-//! Only [`replace`], [`fetch`] and [`make_room`] call libvirt, so its hook can use the rest.
+//! Only `replace`, [`fetch`] and `make_room` call libvirt, so its hook can use the rest.
 //!
 //! Invariant: a copy, its origin and its record are compared by one process of a machine at a time.
 

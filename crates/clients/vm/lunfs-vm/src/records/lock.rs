@@ -26,7 +26,11 @@ use crate::vm::{File, Role};
 
 /// A lock that is held until this is dropped. Its mount is busy meanwhile.
 #[derive(Default)]
-pub struct Lock(Vec<fs::File>);
+pub struct Lock {
+    own: Vec<fs::File>,
+    /// That of the commands of Proxmox VE.
+    of_manager: Option<fs::File>,
+}
 
 /// A full volume cannot create a lock, which then has no holder.
 fn unless_full(locked: Result<Vec<fs::File>>) -> Result<Vec<fs::File>> {
@@ -53,7 +57,7 @@ impl Lock {
     /// Takes the lock of a domain on this volume, unless another process has it.
     pub fn try_on(volume: &Volume, uuid: &str) -> Result<Option<Lock>> {
         let records = Records::<VmRecord>::create(&volume.mount)?;
-        Ok(records.try_lock(uuid, false)?.map(|file| Lock(vec![file])))
+        Ok(records.try_lock(uuid, false)?.map(|file| Lock { own: vec![file], of_manager: None }))
     }
 
     /// Waits for the lock of a domain with these files.
@@ -65,7 +69,7 @@ impl Lock {
     ) -> Result<Lock> {
         let attempt = || {
             let Some(volume) = home(registry, uuid, files)? else { return Ok(Some(Vec::new())) };
-            let Some(Lock(own)) = Lock::try_on(&volume, uuid)? else { return Ok(None) };
+            let Some(Lock { own, .. }) = Lock::try_on(&volume, uuid)? else { return Ok(None) };
             // The last holder may have moved the record.
             match home(registry, uuid, files)? {
                 Some(now) if !now.has(&volume.mount) => Ok(None),
@@ -77,18 +81,24 @@ impl Lock {
         };
         let mut all = unless_full(own)?;
         all.extend(unless_full(census::older_locks(registry, uuid, files, limit))?);
-        Ok(Lock(all))
+        Ok(Lock { own: all, of_manager: None })
     }
 
-    /// Waits for the lock of a VM of Proxmox VE, which is that of its own commands.
+    /// Waits for the lock of a VM of Proxmox VE, and for that of its own commands.
     pub fn of_proxmox(name: &str) -> Result<Lock> {
-        Ok(Lock(vec![proxmox::lock(name)?]))
+        let (own, of_manager) = proxmox::lock(name)?;
+        Ok(Lock { own: vec![own], of_manager: Some(of_manager) })
+    }
+
+    /// Lets the manager's commands in again, as long work must: they also stop the VM.
+    pub fn admit_manager(&self) -> Result<()> {
+        Ok(self.of_manager.iter().try_for_each(fs::File::unlock)?)
     }
 
     /// Two outputs, through which a child shares the locks that keep the VM from migrating.
     pub(crate) fn for_child(&self) -> Result<[Stdio; 2]> {
-        let own = self.0.first().context("no volume has room for its lock")?;
-        Ok([own.try_clone()?.into(), self.0.get(1).unwrap_or(own).try_clone()?.into()])
+        let own = self.own.first().context("no volume has room for its lock")?;
+        Ok([own.try_clone()?.into(), self.own.get(1).unwrap_or(own).try_clone()?.into()])
     }
 }
 

@@ -104,7 +104,7 @@ pub(super) fn take_disks_in_use(vm: &KnownVm) -> Result<()> {
 pub fn ensure_unused(registry: &Registry, path: &Path) -> Result<()> {
     let found = match rustix::fs::stat(path) {
         // No VM can start with a missing or a damaged disk.
-        Err(Errno::NOENT | Errno::UCLEAN) => return Ok(()),
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::UCLEAN) => return Ok(()),
         found => found.with_context(|| format!("cannot access {}", encode(path)))?,
     };
     let cure = "--ignore-vm overrides that";

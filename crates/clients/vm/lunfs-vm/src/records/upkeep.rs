@@ -11,6 +11,7 @@ use anyhow::{Context, Error, Result};
 use lunfs_client::disk::Disk;
 use lunfs_client::records;
 use lunfs_disks::delete::{self, Deletion};
+use lunfs_disks::expected::{Expectations, backup_of};
 use lunfs_mover::plan::digest;
 use lunfs_paths::resolve;
 use lunfs_rules::census::KnownVm;
@@ -100,6 +101,9 @@ fn note_absence(registry: &Registry, entry: &Entry) -> Result<()> {
     let uuid = &record.vm.uuid;
     if let Some(vmid) = proxmox::vmid_in(&record.vm.name) {
         if entry.is_own() && proxmox::is_on_no_other_node(vmid)? {
+            if !has_disks(record)? {
+                forget_backups(record)?;
+            }
             owners::release(uuid, &record.vm.exclusive)?;
             registry.remove(entry)?;
         }
@@ -129,9 +133,18 @@ fn note_absence(registry: &Registry, entry: &Entry) -> Result<()> {
         entry = noted;
     }
     if !entry.record.is_live() && entry.record.copies.is_empty() && !has_disks(&entry.record)? {
-        if_idle(registry, &entry, |_| registry.remove(&entry))?;
+        if_idle(registry, &entry, |now| {
+            forget_backups(&now.record)?;
+            registry.remove(&entry)
+        })?;
     }
     Ok(())
+}
+
+/// For a VM that its manager has deleted with its disks. Before its record goes: after a crash in
+/// between, nothing would end the expectation.
+fn forget_backups(record: &VmRecord) -> Result<()> {
+    Expectations::read().forget_all(&backup_of(&record.vm, ""))
 }
 
 /// Whether a VM still has a disk on the volumes.

@@ -1,10 +1,18 @@
-//! Reads a file of variables as a shell would, since that is how restic gets them. No I/O.
+//! Reads `backup.env` and `replicate.env` as a shell would, since that is how restic gets them.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 
+use anyhow::{Context, Result};
+use lunfs_client::failure::if_found;
 use lunfs_sys::text::{NotUtf8, utf8};
 
-/// The starts of the names that mean something to this program.
+/// The repository of this machine, and the arguments of its nightly backup.
+pub const BACKUP: &str = "/etc/lunfs/backup.env";
+/// The arguments of its regular replication.
+pub const REPLICATE: &str = "/etc/lunfs/replicate.env";
+/// The starts of the names that mean something to `lunfs backup`.
 const KNOWN: [&str; 5] = ["RESTIC_", "AWS_", "MINIO_", "SSL_CERT_FILE", "LUNFS_KEEP"];
 
 /// The assignments of a file.
@@ -12,13 +20,13 @@ const KNOWN: [&str; 5] = ["RESTIC_", "AWS_", "MINIO_", "SSL_CERT_FILE", "LUNFS_K
 pub struct Parsed {
     /// What a shell takes. Where that depends on more than the line, the literal value.
     pub values: BTreeMap<String, String>,
-    /// All of each line but its outer quotes. 0.4.0 takes that, and mostly systemd.
+    /// All of each line but its outer quotes. 0.4.0 takes that.
     pub literals: BTreeMap<String, String>,
     /// Where other programs read something else. No value is quoted.
     pub doubts: Vec<String>,
 }
 
-/// Whether a variable means something to this program.
+/// Whether a variable means something to `lunfs backup`.
 pub fn is_known(name: &str) -> bool {
     KNOWN.iter().any(|start| name.starts_with(start))
 }
@@ -47,30 +55,41 @@ fn word(value: &str) -> Option<String> {
     quote.is_none().then_some(word)
 }
 
-/// Parses a file.
-pub fn parse(bytes: &[u8]) -> Result<Parsed, NotUtf8> {
+/// Reads a file. One that is missing has no variables.
+pub fn read(path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Result<Parsed> {
+    let parsed = || anyhow::Ok(parse(&if_found(read(path))?.unwrap_or_default())?);
+    parsed().with_context(|| format!("cannot read {}", path.display()))
+}
+
+fn parse(bytes: &[u8]) -> Result<Parsed, NotUtf8> {
     let text = utf8(bytes)?;
     let mut parsed = Parsed::default();
     if text.as_bytes() != bytes || text.contains('\r') {
         let doubt = "a shell misreads it: save it as UTF-8 with Unix line ends, without a BOM";
         parsed.doubts.push(doubt.into());
     }
-    for (number, line) in (1..).zip(text.lines()) {
+    let mut lines = (1..).zip(text.lines());
+    while let Some((number, line)) = lines.next() {
         let Some((left, value)) = line.split_once('=') else { continue };
         let name = match *Vec::from_iter(left.split_whitespace()) {
-            ["export", "LUNFS_BACKUP"] => {
-                parsed.doubts.push(format!("the timer ignores line {number}: remove its `export`"));
-                continue;
-            }
-            [name] | ["export", name] if is_known(name) => name,
+            [name] | ["export", name] if !name.starts_with(['#', ';']) => name,
             _ => continue,
         };
+        let mut value = value.to_owned();
+        // Arguments may fill several lines. A password may end with a backslash.
+        while !is_known(name) && value.ends_with('\\') {
+            value.pop();
+            value.extend(lines.next().map(|(_, next)| next));
+        }
+        let value = &*value;
         let plain = if left.ends_with(name) { value.trim_end() } else { value.trim() };
         let inside = |quote| plain.strip_prefix(quote)?.strip_suffix(quote);
         let literal = inside('"').or(inside('\'')).unwrap_or(plain);
         let word = word(value).filter(|_| left.ends_with(name)).unwrap_or_else(|| {
-            let doubt = format!("line {number} is taken literally, unlike in a shell");
-            parsed.doubts.push(format!("{doubt}: write it as {name}='...'"));
+            if is_known(name) {
+                let doubt = format!("line {number} is taken literally, unlike in a shell");
+                parsed.doubts.push(format!("{doubt}: write it as {name}='...'"));
+            }
             literal.into()
         });
         parsed.values.insert(name.into(), word);
