@@ -90,8 +90,8 @@ const BUILD_LAB: Part =
 /// These run in parallel, longest first.
 const SLICES: &[Slice] = &[
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
-    Slice { scenario: "lives-libvirt", rounds: Some(30), planned: 70 },
-    Slice { scenario: "lives", rounds: Some(80), planned: 70 },
+    Slice { scenario: "lives-libvirt", rounds: Some(20), planned: 80 },
+    Slice { scenario: "lives", rounds: Some(40), planned: 80 },
     Slice { scenario: "torture", rounds: None, planned: 60 },
     Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },
