@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use lunfs_client::failure::require;
 use lunfs_client::local_files::read;
 use lunfs_client::wait::poll;
-use serde_json::Value;
 
 use super::config::Config;
 use super::{config_path, id_of, new, read_config};
@@ -21,8 +20,10 @@ use crate::manager::{LOCK_TIMEOUT, Outcome, Pause};
 const LOCKS: &str = "/run/lock/qemu-server";
 /// Proxmox VE removes this lock itself after a reboot.
 const LOCK: &str = "lock: backup";
-/// Sends a command to the QEMU of a VM, or to its guest's agent, and prints the answer in a list.
-const MONITOR: &str = "print encode_json([PVE::QemuServer::Monitor::mon_cmd(@ARGV)])";
+/// Sends a command to the QEMU of a VM, or to its guest's agent. It prints a word or a number, or
+/// else JSON, as for the error of an agent.
+const MONITOR: &str = "my $answer = PVE::QemuServer::Monitor::mon_cmd(@ARGV); \
+                       print ref($answer) ? $answer->{status} // encode_json($answer) : $answer";
 
 fn flock(name: &str) -> Result<Option<fs::File>> {
     let path = format!("{LOCKS}/{name}");
@@ -48,18 +49,12 @@ pub(crate) fn lock(name: &str) -> Result<(fs::File, fs::File)> {
     Ok((own.context("another backup, replication or restore holds its lock")?, lock_config(vmid)?))
 }
 
-fn monitor(vmid: u32, command: &[&str]) -> Result<Value> {
+fn monitor(vmid: u32, command: &[&str]) -> Result<String> {
     let vmid = vmid.to_string();
     let perl = ["perl", "-MJSON", "-MPVE::QemuServer::Monitor", "-e", MONITOR, &vmid];
     // Longer than the hour that a freeze may take.
     let printed = command::output("65m", &[&perl, command].concat(), "")?.text(command[0])?;
-    let mut list: Vec<Value> = serde_json::from_str(&printed).context(printed)?;
-    list.pop().with_context(|| format!("{} has got no answer", command[0]))
-}
-
-/// The error with which a guest's agent has answered.
-fn error_in(answer: &Value) -> Option<String> {
-    answer.get("error").map(|error| format!("its agent has answered {error}"))
+    Ok(printed.trim().into())
 }
 
 pub(super) fn begin(vmid: u32, pause: Pause) -> Result<Outcome> {
@@ -83,8 +78,8 @@ pub(super) fn begin(vmid: u32, pause: Pause) -> Result<Outcome> {
                 Err(why) => return Ok(Outcome::Refused(format!("{why:#}"))),
             }
             let answer = monitor(vmid, &["guest-fsfreeze-freeze", "timeout", "3600"])?;
-            if let Some(error) = error_in(&answer) {
-                return Ok(Outcome::Refused(error));
+            if answer.starts_with('{') {
+                return Ok(Outcome::Refused(format!("its agent has answered {answer}")));
             }
         }
         Pause::Suspend => drop(monitor(vmid, &["stop"])?),
@@ -107,7 +102,7 @@ pub(super) fn end(vmid: u32, pause: Pause) -> Result<Outcome> {
         }
         Pause::Freeze => {
             let answer = monitor(vmid, &["guest-fsfreeze-thaw"])?;
-            if error_in(&answer).is_some() || answer == 0 {
+            if answer.starts_with('{') || answer == "0" {
                 return Ok(Outcome::Lapsed);
             }
         }
@@ -126,9 +121,13 @@ pub(super) fn is_held(vmid: u32, pause: Pause) -> Result<bool> {
         }
         Pause::Freeze => {
             let answer = monitor(vmid, &["guest-fsfreeze-status"])?;
-            require!(answer.is_string(), Failed, "its agent has answered {answer}");
+            require!(
+                ["thawed", "frozen"].contains(&&*answer),
+                Failed,
+                "its agent has answered {answer}"
+            );
             Ok(answer != "thawed")
         }
-        Pause::Suspend => Ok(monitor(vmid, &["query-status"])?["status"] != "running"),
+        Pause::Suspend => Ok(monitor(vmid, &["query-status"])? != "running"),
     }
 }
