@@ -314,7 +314,7 @@ const LOCK_SLOT: &str = "
 import fcntl, struct, sys
 image = open('volume.img', 'r+b')
 at = (1 << 61) + 1024 * 4096 + int(sys.argv[1]) * 4096
-fcntl.fcntl(image, 37, struct.pack('hhqqi0q', fcntl.F_WRLCK, 0, at, 4096, 0))
+fcntl.fcntl(image, fcntl.F_OFD_SETLKW, struct.pack('hhqqi0q', fcntl.F_WRLCK, 0, at, 4096, 0))
 print('held', flush=True)
 sys.stdin.read()
 ";
