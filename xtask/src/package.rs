@@ -37,6 +37,10 @@ const LINKS: &[(&str, &str)] = &[
     ),
     ("usr/lib/systemd/system/timers.target.wants/lunfs-hooks.timer", "../lunfs-hooks.timer"),
     ("usr/lib/systemd/system/timers.target.wants/lunfs-pool.timer", "../lunfs-pool.timer"),
+    (
+        "usr/lib/systemd/system/timers.target.wants/lunfs-replicate-back.timer",
+        "../lunfs-replicate-back.timer",
+    ),
     ("usr/lib/systemd/system/timers.target.wants/lunfs-vms.timer", "../lunfs-vms.timer"),
     (
         "usr/lib/systemd/system/libvirt-guests.service.d/lunfs.conf",

@@ -92,6 +92,7 @@ const SLICES: &[Slice] = &[
     Slice { scenario: "readme-commands", rounds: None, planned: 90 },
     Slice { scenario: "lives-libvirt", rounds: Some(20), planned: 80 },
     Slice { scenario: "lives", rounds: Some(40), planned: 80 },
+    Slice { scenario: "lives-sites", rounds: Some(30), planned: 80 },
     Slice { scenario: "torture", rounds: None, planned: 60 },
     Slice { scenario: "lifecycle", rounds: Some(25), planned: 50 },
     Slice { scenario: "kill-group", rounds: Some(3), planned: 50 },

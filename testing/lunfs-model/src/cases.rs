@@ -19,6 +19,7 @@ use crate::rehoming::{self, Rehoming};
 use crate::rejoin::{self, Rejoin};
 use crate::relocation::{self, Relocation};
 use crate::reservations::{self, Reservations};
+use crate::residence::{self, Residences};
 use crate::timing::{self, Timing};
 use crate::tokens::{self, HandOver};
 use crate::vm_record::{self, VmRecords};
@@ -65,6 +66,8 @@ pub enum Protocol {
     Relocation(Relocation),
     /// A disk and its replicas.
     Pairs(Pairs),
+    /// The site at which a VM lives.
+    Residences(Residences),
     /// The hand-over between VMs without image locks.
     Tokens(HandOver),
     /// The exports of an anchored disk.
@@ -115,6 +118,7 @@ impl Case {
             Protocol::FileMove(model) => safety_and_goals(model),
             Protocol::Relocation(model) => safety_and_goals(model),
             Protocol::Pairs(model) => safety_and_goals(model),
+            Protocol::Residences(model) => safety_and_goals(model),
             Protocol::Redo(model) => safety_and_goals(model),
             Protocol::FlushLog(model) => safety_and_goals(model),
             Protocol::LogReplay(model) => safety_and_goals(model),
@@ -201,6 +205,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(file_move::cases());
     cases.extend(relocation::cases());
     cases.extend(pairing::cases());
+    cases.extend(residence::cases());
     cases.extend(tokens::cases());
     cases.extend(anchors::cases());
     cases.extend(redo::cases());

@@ -15,6 +15,7 @@
 //! | `vm_record` | the record of a VM, and the copies of its definition on two machines |
 //! | `file_move` | the move of a plain file within a pool |
 //! | `pairing` | promotions, demotions and streams among three sites |
+//! | `residence` | the site at which a VM lives, with outages, failovers and switches |
 //! | `lending` | first writes on a guest thread, beside the core |
 //! | `redo` | the replay of a redo log beside other writers |
 //! | `flush_log` | records that spare a flush its commit |
@@ -47,6 +48,7 @@ pub mod rehoming;
 pub mod rejoin;
 pub mod relocation;
 pub mod reservations;
+pub mod residence;
 pub mod timing;
 pub mod tokens;
 pub mod vm_record;

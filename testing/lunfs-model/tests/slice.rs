@@ -46,6 +46,7 @@ tests! {
     (Protocol::FileMove(_), _) =>
         a_plain_file_moves_with_all_its_writes_and_each_safeguard_is_necessary,
     (Protocol::Rejoin(_), _) => a_fenced_host_rejoins_safely_and_each_of_its_rules_is_necessary,
+    (Protocol::Residences(_), _) => a_vm_runs_at_one_site_and_each_rule_of_residence_is_necessary,
     (Protocol::Pairs(_), _) => a_replica_follows_one_leader_and_each_rule_of_pairs_is_necessary,
     (Protocol::Relocation(_), _) => a_move_is_safe_and_each_of_its_rules_is_necessary,
     (Protocol::Tokens(_), _) =>

@@ -9,10 +9,13 @@ use lunfs_api::record;
 use lunfs_api::request::Occasion;
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out::{self, errln, outln};
+use lunfs_operations::sites;
 use lunfs_sys::text::encode;
 use lunfs_vm::attach::attachment::Content;
 use lunfs_vm::attach::loop_device::{Device, LoopRequest};
 use lunfs_vm::attach::{self, AttachRequest, Attached};
+use lunfs_vm::proxmox;
+use lunfs_vm::records::{Registry, residence};
 
 /// Command-line arguments of `attach`.
 #[derive(Args)]
@@ -121,8 +124,10 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         "a loop device would show the bytes of the qcow2 file, not the disk in it; nothing was \
          done. `lunfs disk create NEW --from IMAGE` makes a disk of it"
     );
+    let mut starting = None;
     if occasion == Some(Occasion::Start) {
-        lunfs_vm::proxmox::ensure_large_sectors(&options.path)?;
+        proxmox::ensure_large_sectors(&options.path)?;
+        starting = sites::admit_owner_of(&options.path)?;
     }
     let wanted =
         LoopRequest { is_read_only: options.read_only, is_probed: options.format.is_none() };
@@ -132,6 +137,10 @@ pub fn attach(options: &Attach) -> Result<ExitCode> {
         true => attach::loop_device::attach(&request, wanted)?,
         false => attach::attach(&request)?,
     };
+    if let Some(uuid) = &starting {
+        // A failover notes that it has left, and then looks for VMs. One sees the other.
+        residence::ensure_has_not_left(&Registry::open()?, uuid)?;
+    }
     let is_unprotected = device.as_ref().is_some_and(|device| device.is_unprotected);
     let device = device.map(|device| encode(device.attachment.node()));
     let device_warning = device.as_ref().filter(|_| is_unprotected).map(|device| {

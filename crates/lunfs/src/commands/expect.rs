@@ -231,6 +231,11 @@ fn remove(work: &Work) -> Result<Vec<ExpectedRow>> {
         }
         _ => vec![Expectations::read()],
     };
+    let mut has_ended = false;
+    if subject.kind == Routine::Replication && rustix::process::geteuid().is_root() {
+        // First: after a crash in between, the VM would wait for a site that no list shows.
+        has_ended = lunfs_operations::sites::end_replication(&encode(&work.name), &subject.target)?;
+    }
     let mut removed = Vec::new();
     for mut all in lists {
         all.unreadable.iter().for_each(|why| errln!("{why:#}"));
@@ -242,7 +247,7 @@ fn remove(work: &Work) -> Result<Vec<ExpectedRow>> {
     }
     let name = encode(&work.name);
     require!(
-        !removed.is_empty(),
+        has_ended || !removed.is_empty(),
         NotFound,
         "no {} of {name} is expected; `lunfs expect list` shows what is",
         subject.kind

@@ -14,9 +14,11 @@ use lunfs_cli::vm::Attachment;
 use lunfs_client::terminal::out::errln;
 use lunfs_ha::domains::{self, Call, REVERT};
 use lunfs_ha::vm_records;
+use lunfs_operations::sites;
 use lunfs_vm::attach::socket::Start;
 use lunfs_vm::libvirt::{Domain, exports, incoming, revert, users};
 use lunfs_vm::records::hook::Subject;
+use lunfs_vm::records::residence;
 
 use super::guard::launch;
 
@@ -78,6 +80,10 @@ pub fn hook(options: &Hook) -> Result<ExitCode> {
 /// Takes the lock of a domain that is about to start, if it is under HA, and starts its exports.
 fn prepare(call: &Call<'_>) -> Result<()> {
     let subject = Subject::of(call.xml)?;
+    let starting = if call.is_incoming { None } else { subject.as_ref() };
+    if let Some(Subject { registry, domain, .. }) = starting {
+        sites::admit(registry, &domain.uuid)?;
+    }
     if let Some(Subject { registry, domain, .. }) = &subject
         && domains::marked_point(call.name)?.is_none()
     {
@@ -85,7 +91,7 @@ fn prepare(call: &Call<'_>) -> Result<()> {
     }
     // The lock and the record come first, so that a refused domain touches no disk.
     let is_workload = domains::hook(call, launch)?;
-    match subject {
+    match &subject {
         Some(subject) if call.is_incoming => subject.expect_arrival(),
         Some(subject) => subject.admit(is_workload).or_else(|why| {
             // That is the cause of an outdated definition, and has another cure.
@@ -96,6 +102,10 @@ fn prepare(call: &Call<'_>) -> Result<()> {
     start_exports(call, call.is_incoming)?;
     if !call.is_incoming {
         exports::ensure_no_rollback(call.xml)?;
+    }
+    if let Some(Subject { registry, domain, .. }) = starting {
+        // A failover notes that it has left, and then looks for exports. One sees the other.
+        residence::ensure_has_not_left(registry, &domain.uuid)?;
     }
     revert::before_start(call.name, call.xml)
 }

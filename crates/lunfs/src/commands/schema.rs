@@ -45,6 +45,7 @@ const RECORDS: &[(&str, fn() -> Vec<Key>)] = by_name![
     vm_output::VmSnapshots,
     backup::Created,
     backup::Excluded,
+    vm_output::Claimed,
     vm_output::FailedOver,
     backup::Initialised,
     backup::Listing,

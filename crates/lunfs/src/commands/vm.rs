@@ -91,7 +91,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 
 /// Keeps the records of VMs and this machine's libvirt in step.
 pub fn publish() -> Result<ExitCode> {
-    upkeep::run().map(|()| ExitCode::SUCCESS)
+    lunfs_operations::run_upkeep().map(|()| ExitCode::SUCCESS)
 }
 
 /// The VMs of all machines, and the time.
@@ -165,7 +165,7 @@ fn cells(vm: &VmRow, now_ms: u64) -> [String; 8] {
     [
         vm.title.as_ref().map_or_else(|| vm.name.clone(), |title| format!("{} ({title})", vm.name)),
         vm.state.clone(),
-        list(&vm.machines),
+        vm.site.clone().unwrap_or_else(|| list(&vm.machines)),
         list(&vm.attachments),
         if vm.ha { "yes" } else { "no" }.into(),
         backup,
@@ -177,7 +177,8 @@ fn cells(vm: &VmRow, now_ms: u64) -> [String; 8] {
 /// The table for people. If it has more rows than `rows_max`, those that need attention come first.
 pub fn lines(Listing { mut vms, vm_notes }: Listing, now_ms: u64, rows_max: usize) -> Vec<String> {
     let count = vms.len();
-    let unprotected = vms.iter().filter(|vm| !vm.has_backup && !vm.has_replica).count();
+    let is_unprotected = |vm: &&VmRow| !vm.has_backup && !vm.has_replica && vm.site.is_none();
+    let unprotected = vms.iter().filter(is_unprotected).count();
     if count > rows_max {
         vms.sort_by_key(|vm| (vm.attention.is_empty(), vm.has_backup || vm.has_replica));
         vms.truncate(rows_max);

@@ -131,9 +131,11 @@ fn a_replica_has_a_configuration_for_the_storage_of_its_site() {
     let site = node("replica");
     site.ok("lunfs format --size 256M b.img");
     let _b = Mount::new(&site.fixture, "b.img", "b");
-    site.ok("lunfs replicate --vmid 100 --to $PWD/b; cd b/images/100; grep rules 100.replica.fw
-        sed s/ds1:/ds2:/ ../../../wanted | cmp - 100.replica.conf
-        lunfs disk promote *.raw; [ $(head -c 6 vm-100-disk-1.raw) = frozen ]");
+    site.ok("lunfs replicate --vmid 100 --to $PWD/b; rm 100 /etc/pve/*/100.*
+        lunfs disk promote b/images/100/*.raw; lunfs vm failover 100
+        sed s/ds1:/ds2:/ wanted | cmp - /etc/pve/qemu-server/100.conf
+        grep rules /etc/pve/firewall/100.fw
+        [ $(head -c 6 b/images/100/vm-100-disk-1.raw) = frozen ]");
 }
 
 /// The promotion of all replicas in its directory went back to the day of the removal.
@@ -143,12 +145,12 @@ fn the_replica_of_a_removed_disk_does_not_take_the_others_back() {
     site.ok("lunfs format --size 256M b.img");
     let _b = Mount::new(&site.fixture, "b.img", "b");
     let replicate = "lunfs replicate --vmid 100 --to $PWD/b";
-    site.ok(&format!("{replicate}; rm /etc/pve/firewall/100.fw"));
+    site.ok(replicate);
     for key in ["tpmstate0", "efidisk0"] {
         site.ok(&format!("sed -i /^{key}/d /etc/pve/qemu-server/100.conf; {replicate}"));
         site.refused("lunfs disk promote b/images/100/*.raw", "no longer replicated");
     }
-    site.ok("cd b/images/100; [ ! -s 100.replica.fw ]; lunfs disk promote vm-100-disk-1.raw");
+    site.ok("cd b/images/100; lunfs disk promote vm-100-disk-1.raw");
 }
 
 #[test_needs(fuse)]

@@ -20,10 +20,10 @@ fn a_site_fails_over_and_returns_with_all_writes_of_the_second() {
     ));
     let said = sites.ok("far lunfs vm failover --all --start");
     assert_eq!(said.matches("promoted to recovery point 1 of 20").count(), 2, "{said}");
-    sites.ok("cmp sent far/vm/d; cmp vm.vars far/vm/vm.promoted-*.nvram; [ -e far.libvirt/web.on ]
-        grep far/vm/vm.promoted-*.nvram far.libvirt/vm.xml; echo 2 >$(ls far/vm/vm.promoted-*.nvram)
+    sites.ok("cmp sent far/vm/d; cmp vm.vars far/vm/vm.nvram; [ -e far.libvirt/web.on ]
+        grep far/vm/vm.nvram far.libvirt/vm.xml; echo 2 >far/vm/vm.nvram
         far lunfs vm failover --all");
-    sites.refused("far lunfs vm failover vm", "are promoted");
+    sites.ok("far lunfs vm failover vm | grep already; [ $(cat far/vm/vm.nvram) = 2 ]");
     assert_eq!(codes(&site, "far"), "");
 
     let back = "far lunfs vm switch vm --to near:$PWD/a";
@@ -32,7 +32,7 @@ fn a_site_fails_over_and_returns_with_all_writes_of_the_second() {
     sites.ok(&format!(
         "[ -e far.libvirt/vm.on ]; mv near.libvirt/vm.on near.libvirt/vm.saved
         echo 'echo last 1<>far/vm/e; cp far/vm/e last' >last-writes; {back}
-        cmp last a/vm/e; cmp sent a/vm/d; [ $(cat a/vm/vm.promoted-*.nvram) = 2 ]
+        cmp last a/vm/e; cmp sent a/vm/d; [ $(cat a/vm/vm.nvram) = 2 ]
         [ \"$(ls near.libvirt/vm.* far.libvirt/vm.* | xargs)\" = \
           'far.libvirt/vm.xml near.libvirt/vm.on near.libvirt/vm.xml' ]; never cat far/vm/d"
     ));
@@ -115,7 +115,7 @@ fn a_failover_guesses_neither_a_missing_disk_nor_one_of_two_candidates() {
     sites.ok("lunfs rm other/f; lunfs rm other/vm/d
         disk a/g; domain vm a/g; sed -i 's/<uuid>[0-9]*/<uuid>2/' near*/*
         sync --domain vm");
-    sites.refused("far lunfs vm failover --all", "give the UUID");
+    sites.ok("far lunfs vm failover --all --test 2>&1 | grep 'a later VM has its name'");
     sites.ok("far lunfs vm failover $(echo vm | cksum | cut -c-8) --point 1; cmp a/vm/e far/vm/e");
     sites.refused("far lunfs vm failover 2", "another domain");
     sites.ok("never cat far/g");
@@ -134,8 +134,7 @@ fn a_test_runs_on_clones_without_a_network_while_replication_goes_on() {
         put far/vm/e-test 0 1; put a/vm/d 0 1; sync --domain vm --keep 1; cmp tested far/vm/d-test",
     );
     sites.refused("far lunfs vm failover vm --test", "end the earlier test");
-    sites.ok(r#"virsh() { command virsh -q -c system "$@"; }
-        export SITE=far; eval "$(sed -n 's/.*to end the test, run: //p' said)"
+    sites.ok(r#"export SITE=far; eval "$(sed -n 's/.*to end the test, run: //p' said)"
         lunfs vm failover vm --test; lunfs vm failover vm; cmp a/vm/e far/vm/e"#);
 }
 
@@ -152,6 +151,7 @@ fn a_vm_of_proxmox_is_tested_and_fails_over_with_its_firewall() {
         cd /etc/pve; grep 'scsi0: ds2:990000/vm-990000-disk-1.raw' qemu-server/990000.conf
         ! grep net0 qemu-server/990000.conf"
     ));
+    site.ok("lunfs backup create --all-vms; ! lunfs backup list | grep 990000");
     site.refused("lunfs vm failover 100", "runs here");
     site.ok(&format!(
         "rm 100 /etc/pve/firewall/100.fw; lunfs vm failover 100 --start; [ -e 100 ]
@@ -169,7 +169,7 @@ fn a_switch_demotes_no_site_that_has_failed_over_since_the_last_switch() {
     sites.ok(&format!("{VM}; {there}"));
     sites.refused(there, "`lunfs vm failover` there");
     sites.ok("lunfs vm failover vm --from a; put a/vm/d 0 1; cp a/vm/d newer");
-    sites.refused("far lunfs vm switch vm --to near:$PWD/a", "may have newer data");
+    sites.refused("far lunfs vm switch vm --to near:$PWD/a", "has the newer data");
     sites.ok(&format!("rm far.libvirt/vm.on; {there}; cmp newer far/vm/d"));
 }
 

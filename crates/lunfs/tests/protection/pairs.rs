@@ -40,7 +40,7 @@ fn a_third_site_refuses_the_outdated_one_and_a_rival() {
 
     sites.ok(&format!("lunfs disk promote far/d; put far/d 0 1; {to_third} far/d"));
     sites.refused(&format!("{to_third} a/d"), "promoted after the sender's");
-    sites.refused("mv far/d far/renamed; sync a/d", "do not demote it");
+    sites.refused("mv far/d far/renamed; sync a/d", "Do not demote it");
     sites.ok("[ ! -e far/d ]; lunfs clone third/d@$(lunfs disk info --json third/d |
         grep -o 'lunfs-replica-[^\"]*' | sort -t- -k4 | tail -n 1) third/last
         cmp far/renamed third/last");

@@ -22,8 +22,8 @@ fn a_vm_arrives_as_of_one_instant_resumes_and_returns_after_a_failover() {
         lunfs disk create 'a/vm/e; \u{e9}' --size 8M"
     ));
     let run = "lunfs replicate --running-domains --to dead,far:$PWD/far --keep 2 --monitor 1h";
-    site.ok(&format!("{run}; {run}; echo 2 >vars; {run}; cmp vars far/vm/vm.replica.nvram"));
-    assert_eq!(site.ok("grep -c /far/vm/ far/vm/vm.replica.xml"), "3");
+    site.ok(&format!("{run}; {run}; echo 2 >vars; {run}"));
+    assert_eq!(site.ok("ls far/vm | wc -l"), "2");
     assert_eq!(["a/vm/d", "far/vm/d"].map(|disk| snapshots(&site, disk).len()), [1, 2]);
     assert_eq!(site.ok("lunfs status | grep -c 'replica .*the last good one is'"), "3");
     site.ok(&format!("{run} --older-than 1h | grep skipped; cp a/vm/d whole"));
@@ -37,7 +37,7 @@ fn a_vm_arrives_as_of_one_instant_resumes_and_returns_after_a_failover() {
 
     site.refused("lunfs disk promote far/vm/d", "name all of them");
     site.ok("lunfs disk promote far/vm/d far/vm/e*; cmp whole far/vm/d; rm cut; put far/vm/d 2 1");
-    site.refused(run, "do not demote it");
+    site.refused(run, "Do not demote it");
     site.ok("for d in a/vm/*; do lunfs disk demote \"$d\"; done; cp far/vm/d whole
         lunfs replicate far/vm/d far/vm/e* --to $PWD/a | grep ' 4.* KiB sent'
         for d in far/vm/[de]*; do lunfs disk demote \"$d\"; done

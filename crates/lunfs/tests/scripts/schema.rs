@@ -411,7 +411,7 @@ fn run_machine_commands(all: &mut Comparison<'_>) {
     );
     drop(other);
     all.run(&["status", "vm delete v --dry-run", "vm info v", "disk list", "ls"]);
-    all.run(&["vm rename v u", "vm rename u v"]);
+    all.run(&["vm rename v u", "vm rename u v", "vm claim v"]);
     shell("sed -i s,a/iso,a/added,\\;s,cdrom,disk, /etc/libvirt/qemu/v.xml");
     all.run(&["vm snapshot rollback v one", "vm clone v w", "vm snapshot delete v one"]);
     shell(

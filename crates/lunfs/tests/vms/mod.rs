@@ -1,4 +1,4 @@
-//! `lunfs setup`, and the commands of `lunfs vm` that work on one site. `prove vm-kinds` and
+//! `lunfs setup`, and the commands of `lunfs vm`. `prove vm-kinds` and
 //! `first-cluster` run them under a real libvirt.
 
 #![allow(clippy::unwrap_used, reason = "a step that fails fails the test")]
@@ -10,6 +10,7 @@ mod list;
 mod records;
 mod restores;
 pub mod setup;
+mod sites;
 mod snapshots;
 
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! What machines know of each other's VMs (docs/reference/format.md).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +67,10 @@ pub struct Survey {
     pub records: Vec<(String, VmRecord)>,
     /// The censuses of other machines, by the encoded mount point of their volume.
     pub others: Vec<(String, Census)>,
+    /// For the UUID of each VM that it would not start yet: the site that has not answered.
+    pub waiting: BTreeMap<String, String>,
+    /// The UUIDs of the records whose machines are not mounted.
+    pub stranded: BTreeSet<String>,
     /// When it has read those, since 1970; 0 if it never has.
     pub read_ms: u64,
     /// Why some of this is missing.

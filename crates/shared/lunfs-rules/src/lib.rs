@@ -34,6 +34,7 @@ mod names;
 pub mod pairing;
 pub mod rejoin;
 pub mod relocation;
+pub mod residence;
 pub mod snapshot_names;
 mod stored;
 pub mod vm_files;

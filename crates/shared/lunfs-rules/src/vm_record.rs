@@ -22,7 +22,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::census::KnownVm;
+use crate::residence::Residence;
 use crate::stored::Stored;
+
+/// Ends the name of a test.
+pub const TEST_SUFFIX: &str = "-test";
 
 /// A VM. Its volume has this under its UUID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -48,6 +52,10 @@ pub struct VmRecord {
     pub should_run: bool,
     /// Under HA: the identity of the volume that has its workload, whose definition this follows.
     pub ha_volume: Option<String>,
+    /// The site at which it lives, and those that have its replicas.
+    pub residence: Residence,
+    /// The UUID of the VM whose failover it was made to test.
+    pub test_of: Option<String>,
     /// A person wants no backups of it.
     pub is_excluded: bool,
     /// The drives that a person wants in no backup, each with the place and the serial that it had
@@ -84,7 +92,7 @@ pub enum Phase {
     /// It is a VM.
     #[default]
     Ready,
-    /// It only waits for the machines to remove their copies.
+    /// It only waits for the machines to remove their copies, and for other sites to learn of it.
     Deleted,
 }
 
@@ -160,6 +168,16 @@ impl VmRecord {
         self.phase != Phase::Deleted && !self.is_abandoned()
     }
 
+    /// Whether it tests a failover. Another name makes it an ordinary VM.
+    pub fn is_test(&self) -> bool {
+        self.test_of.is_some() && self.vm.name.ends_with(TEST_SUFFIX)
+    }
+
+    /// Whether backups and replicas of this site are to hold it.
+    pub fn needs_protection(&self) -> bool {
+        self.residence.is_here() && !self.is_test()
+    }
+
     /// The origin of a copy with this text that is in step with the record.
     pub fn origin_of(&self, host: &str, config: &str) -> Origin {
         Origin {
@@ -191,7 +209,11 @@ impl VmRecord {
         let descends = |origin: &Origin| origin.stored == checksum(&self.definition);
         let origin = copy.origin.filter(|origin| match origin.created_ms {
             Some(ms) => ms == self.created_ms,
-            None => descends(origin),
+            // Only an unchanged copy that is later shows that HA has noted it for a lost record.
+            None => {
+                let is_changed = origin.config.is_some_and(|it| it != checksum(copy.definition));
+                descends(origin) || is_changed || copy.saved_ms <= self.defined_ms
+            }
         });
         let is_new = origin.is_none() || copy.saved_ms > self.defined_ms;
         match self.phase {
@@ -290,6 +312,7 @@ impl VmRecord {
         self.is_saved = false;
         self.vm.is_running = true;
         self.should_run |= !self.is_under_ha();
+        self.residence.awaits_start = false;
         self.arriving.take_if(|destination| destination == host);
     }
 
@@ -304,6 +327,15 @@ impl VmRecord {
         self.is_excluded = false;
         self.excluded_drives.clear();
         self.former_disks.clear();
+        self.test_of = None;
+        let Residence { epoch, elsewhere, standbys, back, .. } =
+            std::mem::take(&mut self.residence);
+        self.residence.epoch = epoch;
+        // They are yet to learn of it, unless the VM lives on at another site.
+        if elsewhere.is_none() {
+            self.residence.standbys = standbys;
+            self.residence.back = back;
+        }
         self.move_to("");
     }
 }
@@ -362,6 +394,19 @@ mod tests {
                 record("ab").standing(&LocalCopy { saved_ms, has_run, ..copy })
             });
             assert_eq!(found, wanted, "{definition} from {made_from:?} at {saved_ms}");
+        }
+    }
+
+    /// After `ha remove`, an edit on a machine that had missed a rollback undid that, and a disk
+    /// that the rollback had detached made a conflict without any edit.
+    #[test]
+    fn a_copy_that_ha_has_left_behind_is_outdated_and_its_edit_a_conflict() {
+        let origin = Origin { created_ms: None, ..record("ab").origin_of("m2", "ab") };
+        for (definition, saved_ms, wanted) in [("abX", 9, Conflict), ("ab", 1, Outdated)] {
+            let found = with_copy(definition, None, |copy| {
+                record("a").standing(&LocalCopy { saved_ms, origin: Some(&origin), ..copy })
+            });
+            assert_eq!(found, wanted, "{definition}");
         }
     }
 

@@ -384,6 +384,20 @@ const ON_ONE_MACHINE: &[Scenario] = &[
         run: lives::run_under_libvirt,
     },
     Scenario {
+        name: "lives-sites",
+        about: "a VM runs at one of two sites, through failovers, switches, tests and returns",
+        plan: Plan::takes(12).rounds(lives::STEPS),
+        needs: MOUNTS,
+        run: lives::run_at_two_sites,
+    },
+    Scenario {
+        name: "lives-sites-libvirt",
+        about: "the same under a real libvirt",
+        plan: Plan::takes(12).rounds(lives::LIBVIRT_STEPS),
+        needs: MOUNTS,
+        run: lives::run_at_two_sites_under_libvirt,
+    },
+    Scenario {
         name: "guest-restore",
         about: "the frozen backup of a Debian guest returns as files, as a new VM and in place",
         plan: Plan::takes(8),

@@ -66,14 +66,19 @@ impl<T: Stored> Records<T> {
 
     fn open(mount: &Mount, creates: bool) -> Result<Option<Records<T>>> {
         let mut path = mount.point.clone();
-        let mut dir =
-            File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        // Only a creation syncs the directories above. Opening each costs two requests.
+        let above = if creates { OFlags::RDONLY } else { OFlags::PATH };
+        let root = rustix::fs::open(&path, above | OFlags::CLOEXEC, Mode::empty());
+        let mut dir = File::from(
+            root.map_err(io::Error::from)
+                .with_context(|| format!("cannot open {}", path.display()))?,
+        );
         // Between two mounts, the path leads to this machine's own disk.
         let device = rustix::fs::makedev(mount.device.0, mount.device.1);
         require!(dir.metadata()?.dev() == device, Failed, "{} was just unmounted", path.display());
-        for name in [DIRECTORY, T::KIND] {
+        for (name, access) in [(DIRECTORY, above), (T::KIND, OFlags::RDONLY)] {
             path.push(name);
-            let mut found = subdirectory(&dir, name);
+            let mut found = subdirectory(&dir, name, access);
             if creates && matches!(found, Ok(None)) {
                 if name != DIRECTORY {
                     // Below a marked root, records would become disks, which have one writer.
@@ -209,8 +214,8 @@ impl<T: Stored> Records<T> {
     }
 }
 
-fn subdirectory(parent: &File, name: &str) -> Result<Option<File>> {
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+fn subdirectory(parent: &File, name: &str, access: OFlags) -> Result<Option<File>> {
+    let flags = access | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let dir = match openat(parent, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
         dir => File::from(dir?),
@@ -238,7 +243,7 @@ fn create_directory(parent: &File, name: &str) -> Result<Option<File>> {
         Ok(()) | Err(Errno::EXIST) => parent.sync_all()?,
         Err(error) => return Err(error.into()),
     }
-    subdirectory(parent, name)
+    subdirectory(parent, name, OFlags::RDONLY)
 }
 
 fn encode(json: &[u8]) -> Vec<u8> {

@@ -277,6 +277,11 @@ pub fn backup_of(vm: &KnownVm, target: &str) -> Subject {
     Subject { kind: Routine::Backup, name, target: target.into(), uuid: vm.uuid.clone() }
 }
 
+/// The subject of the replication of a VM.
+pub fn replication_of(vm: &KnownVm, target: &str) -> Subject {
+    Subject { kind: Routine::Replication, ..backup_of(vm, target) }
+}
+
 /// The subject of the scrubs of a volume. It needs [`Expectations::of_volume`].
 pub fn scrub() -> Subject {
     Subject { kind: Routine::Scrub, ..Subject::default() }

@@ -99,6 +99,16 @@ pub(crate) fn prepare_promotion(replica: &Disk) -> Result<()> {
     of(replica)?.map_or(Ok(()), |pairing| store(replica, pairing.to_promote()))
 }
 
+/// Lets an ordinary disk lead a later epoch than the one that has taken its place.
+pub fn overtake(disk: &Disk) -> Result<()> {
+    if of(disk)?.is_none() {
+        return Ok(());
+    }
+    let place = place_of(disk)?;
+    let next = |own: Pairing| Pairing::to_lead(Some(own.to_promote()), place);
+    store(disk, next(next(next_claim(disk)?)))
+}
+
 /// Lets a disk that was restored in the place of its original send to the replicas of that.
 pub fn mark_restored(disk: &Disk) -> Result<()> {
     store(disk, Pairing::first(place_of(disk)?, Origin::Restored))

@@ -41,8 +41,11 @@ pub struct Point {
     pub vm: Option<VmName>,
     /// The files that were not sent, and without which the VM cannot start at this site.
     pub lacks: Vec<String>,
-    /// At the site that has taken the snapshot: the machine that had the VM.
+    /// At the site that has taken the snapshot: the machine that had the VM. Only 0.7.0 reads it.
     pub machine: Option<String>,
+    /// The sender has deleted the VM after this point.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_deleted: bool,
 }
 
 /// Identifies a VM.
@@ -53,6 +56,22 @@ pub struct VmName {
     pub name: String,
     /// Tells it from another VM of that name.
     pub uuid: Option<String>,
+}
+
+impl VmName {
+    /// What stays the same through its renames. Proxmox VE lets several VMs have one UUID.
+    pub fn identity(&self) -> VmName {
+        let has_own_uuid = self.uuid.is_some() && !self.name.contains('/');
+        let name = if has_own_uuid { "" } else { &self.name };
+        VmName { name: name.into(), uuid: self.uuid.clone() }
+    }
+}
+
+impl Point {
+    /// Whether it is one of this VM, under any name.
+    pub fn is_of(&self, vm: &VmName) -> bool {
+        self.vm.as_ref().is_some_and(|own| own.identity() == vm.identity())
+    }
 }
 
 /// A point that is to be added.
@@ -142,12 +161,20 @@ pub fn add(disks: &[Disk], new: NewPoint<'_>) -> Result<u64> {
         vm,
         lacks,
         machine,
+        is_deleted: false,
     };
     for disk in disks {
         disk.set_xattr(&record_name(snapshot), Some(&serde_json::to_vec(&point)?))?;
         point.index += 1;
     }
     Ok(point.number)
+}
+
+/// Notes that the VM of a disk's point was deleted at the sender, durably.
+pub fn mark_deleted(disk: &Disk, point: Point) -> Result<()> {
+    let marked = Point { is_deleted: true, ..point };
+    disk.set_xattr(&record_name(&marked.snapshot), Some(&serde_json::to_vec(&marked)?))?;
+    sync(std::slice::from_ref(disk))
 }
 
 /// Makes the attributes of these disks durable.

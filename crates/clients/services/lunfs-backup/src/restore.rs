@@ -155,12 +155,16 @@ impl Restore<'_> {
             return Ok(None);
         }
         let (stem, version) = (&definition.name, &self.backup.id.to_string());
-        let beside = Beside { definition, stem, disks, version, write: placement::write_new };
+        let beside = Beside { definition, stem, disks, version };
         let path = beside.write_all()?;
         if self.options.to.is_none() && path.is_some() && definition.vmid.is_none() {
             // The VM may still have its own definition.
-            let saved =
-                SavedVm { definition: definition.clone(), disks: Vec::new(), is_frozen: false };
+            let saved = SavedVm {
+                definition: definition.clone(),
+                disks: Vec::new(),
+                is_frozen: false,
+                record: None,
+            };
             complete_state(&saved)?;
         }
         let has_own_tpm = placement::install_tpm(definition, &beside.path("tpm"))?;

@@ -78,7 +78,7 @@ fn saved_vm(restore: &Restore<'_>, manifest: &Manifest) -> Result<SavedVm> {
     for label in &manifest.lacks {
         errln!("the backup {id} lacks the drive {label}");
     }
-    Ok(SavedVm { definition, disks, is_frozen: manifest.is_frozen })
+    Ok(SavedVm { definition, disks, is_frozen: manifest.is_frozen, record: None })
 }
 
 fn as_new_guest(restore: &Restore<'_>, saved: &SavedVm, manifest: &Manifest) -> Result<RestoredVm> {

@@ -22,7 +22,7 @@ pub struct Replicate {
     /// A directory on a volume of the other site. Each replica gets the path below it that its disk
     /// has on its own volume. Of several hosts, the first that answers is used; without any, it is
     /// on this machine
-    #[arg(long, value_name = "[HOST,HOST:]DIR", required_unless_present = "serve")]
+    #[arg(long, value_name = "[HOST,HOST:]DIR", required_unless_present_any = ["serve", "back"])]
     pub to: Option<Destination>,
     #[command(flatten)]
     pub link: Link,
@@ -40,6 +40,11 @@ pub struct Replicate {
     /// snapshots
     #[arg(long)]
     pub new_source: bool,
+    /// Send each VM of this machine that a failover or a switch has brought to the site from which
+    /// it has come; run by `lunfs-replicate-back.timer`
+    #[arg(long, group = "what", conflicts_with_all = ["to", "keep", "ssh", "rate", "new_source"])]
+    #[arg(conflicts_with_all = ["disks", "domain", "running_domains", "vmid", "all_vms"])]
+    pub back: bool,
     /// Answer the request of a sender on stdin
     #[arg(long, hide = true, group = "what", conflicts_with = "to")]
     pub serve: bool,

@@ -30,7 +30,7 @@ pub struct Selection {
     #[arg(value_parser = value_parser!(u32).range(VMIDS))]
     pub vmid: Vec<u32>,
     /// Each domain of libvirt, and each VM of Proxmox VE, of this machine, also if it is stopped.
-    /// A backup also takes the stopped VMs of other machines
+    /// Also those of machines that are down, and for a backup the stopped VMs of all
     #[arg(long)]
     pub all_vms: bool,
     /// Leave out this domain, or the VM of Proxmox VE with this ID; may be repeated

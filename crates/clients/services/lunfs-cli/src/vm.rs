@@ -39,8 +39,8 @@ pub enum VmCommand {
     /// Take VMs over from their replicas at this site, after the loss of the other one
     ///
     /// It promotes the disks of each VM to its last recovery point, and gives this machine its
-    /// definition, UEFI variables and TPM. Make sure first that the VMs no longer run at the other
-    /// site. A command that was interrupted can be repeated.
+    /// definition, UEFI variables and TPM. It refuses a VM that the other site still uses. If only
+    /// the link is down, stop the VMs there first. The command can be repeated, on any machine.
     Failover(Failover),
     /// Move VMs to the site of their replicas, or back, without losing a write
     ///
@@ -48,6 +48,11 @@ pub enum VmCommand {
     /// starts it at the other site. Disks that a failover has left outdated there become replicas
     /// first, and keep their last state in a snapshot demoted-*.
     Switch(Switch),
+    /// Let VMs start at this site without the word of the other one
+    ///
+    /// After an outage of all machines, a replicated VM waits until the site of its replicas has
+    /// confirmed that it has not failed over. Make sure of that first, or it runs twice.
+    Claim(Claim),
 }
 
 /// How a domain reaches a disk.
@@ -181,7 +186,7 @@ pub struct Failover {
     /// The name of a domain, the ID of a VM of Proxmox VE, or the UUID of either
     #[arg(value_name = "VM")]
     pub vms: Vec<String>,
-    /// Each VM that has replicas here
+    /// Each VM that has replicas here, unless the other site has deleted it
     #[arg(long, conflicts_with = "vms")]
     pub all: bool,
     /// Only the replicas below this directory [default: all mounted volumes]
@@ -196,10 +201,33 @@ pub struct Failover {
     /// Add a copy of each VM on clones and without a network instead. Replication goes on
     #[arg(long)]
     pub test: bool,
-    /// Also start the VMs
+    /// With --test: turn the tests off, and delete them with their files
+    #[arg(long, requires = "test", conflicts_with_all = ["point", "start", "force"])]
+    pub end: bool,
+    /// Also start the VMs; with --all, those that were running, in the order of HA's priorities
     #[arg(long)]
     pub start: bool,
     /// Use replicas with known damage too
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// The arguments of `vm claim`.
+#[derive(Args)]
+pub struct Claim {
+    /// The name of a domain, or the ID of a VM of Proxmox VE
+    #[arg(value_name = "VM", required_unless_present = "all")]
+    pub vms: Vec<String>,
+    /// Each VM that waits
+    #[arg(long, conflicts_with_all = ["vms", "always", "undo", "force"])]
+    pub all: bool,
+    /// After each later outage too, as for a VM that carries the link
+    #[arg(long)]
+    pub always: bool,
+    /// End --always
+    #[arg(long, conflicts_with_all = ["always", "force"])]
+    pub undo: bool,
+    /// Also a VM that is known to live at the other site. Its disks there become the outdated ones
     #[arg(long)]
     pub force: bool,
 }

@@ -171,6 +171,13 @@ record! {
         pub why: String,
     }
 
+    /// The output of `vm claim`.
+    pub struct Claimed {
+        /// The VMs.
+        #[each("the name of a domain, or vm/ID")]
+        pub vms: Vec<String>,
+    }
+
     /// The output of `vm failover`.
     pub struct FailedOver {
         /// Each VM; with --list, each recovery point.
@@ -200,8 +207,8 @@ record! {
         /// The disks that it writes and that were not sent, whatever this machine has there.
         #[each("an absolute path")]
         pub unsent: Vec<String>,
-        /// The path of a copy of the definition that this machine has got, or null.
-        pub definition: Option<String>,
+        /// It runs now. False without --start.
+        pub is_running: bool,
         /// With --test: the name of the test VM. Otherwise null.
         pub test: Option<String>,
         /// Why it has failed, or null.

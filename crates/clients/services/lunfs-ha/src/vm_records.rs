@@ -2,11 +2,14 @@
 
 use anyhow::{Context, Error, Result};
 use lunfs_client::failure::refuse;
+use lunfs_rules::ha::cause::{Cause, Kind};
 use lunfs_rules::ha::records::Wanted;
+use lunfs_rules::ha::view::Availability;
+use lunfs_rules::residence::HaSettings;
 use lunfs_rules::vm_record::{Phase, Standing, VmRecord};
 use lunfs_sys::now_ms;
 use lunfs_vm::libvirt::Domain;
-use lunfs_vm::records::{Entry, Registry, Volume, copies};
+use lunfs_vm::records::{Entry, Registry, Volume, copies, residence};
 
 use crate::site::Site;
 use crate::table::Definition;
@@ -55,6 +58,7 @@ pub fn follow(registry: &Registry, site: &Site, name: &str) -> Result<()> {
             record.ha_volume.clone_from(&volume);
             record.should_run = workload.wanted == Wanted::Started;
             record.conflicts.clear();
+            record.residence.awaits_ha = None;
         }
         Ok(())
     };
@@ -131,6 +135,40 @@ pub fn site_with(registry: &Registry, name: &str) -> Result<Option<Site>> {
         }
     }
     Ok(None)
+}
+
+/// The settings of a domain, if it is a workload.
+pub fn settings(registry: &Registry, name: &str) -> Result<Option<HaSettings>> {
+    let Some(site) = site_with(registry, name)? else { return Ok(None) };
+    let Some(mut workload) = site.table()?.workloads.remove(name) else { return Ok(None) };
+    // It may have the time of a patient stop.
+    workload.switch(Wanted::Stopped);
+    let needs = site.catalog()?.needs.remove(name).unwrap_or_default();
+    Ok(Some(HaSettings {
+        priority: workload.priority,
+        attempts: workload.attempts,
+        delay_ms: workload.delay_ms,
+        stop_ms: workload.stop_ms,
+        allows_unfenced: needs.allows_unfenced == Some(true),
+        allows_local_state: needs.allows_local_state == Some(true),
+    }))
+}
+
+/// Whether any machine has an agent that takes workloads.
+pub fn has_agent(registry: &Registry) -> Result<bool> {
+    for volume in registry.volumes.iter().filter(|volume| !volume.mount.is_read_only()) {
+        let view = view::read_with(&site_of(volume), |_| false)?;
+        if view.members().iter().any(|member| member.availability == Availability::Active) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Why a domain does not start at this site now, if so. Its hook reports an error.
+pub(crate) fn site_obstacle(uuid: &str) -> Option<Cause> {
+    let entry = Registry::open().ok()?.find(uuid).ok()??;
+    Some(Cause::new(Kind::OtherSite, residence::obstacle(&entry)?))
 }
 
 /// Makes the hook know a domain whose record says that it is under HA, as on a machine that has no

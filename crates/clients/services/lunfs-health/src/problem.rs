@@ -111,7 +111,8 @@ record! {
         /// `settings_invalid`,
         /// `pin_unused`;
         /// replicas: `replication_failed`, `replication_overdue`, `replica_failed`,
-        /// `replica_overdue`; pools: `member_missing`, `members_split`, `moves_blocked`,
+        /// `replica_overdue`, `vm_waits`, `vm_runs_twice`;
+        /// pools: `member_missing`, `members_split`, `moves_blocked`,
         /// `names_duplicate`; Proxmox VE: `storage_missing`;
         /// named locks: `lock_frozen`, `ha_unreadable`, and the codes of `ha status`.
         pub code: String,

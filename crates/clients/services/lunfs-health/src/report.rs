@@ -119,7 +119,11 @@ fn of_machine(local: &Local) -> impl Iterator<Item = Problem> {
         )
     });
     let unserved = exports::of_unserved_sockets(&local.unserved);
-    unreadable.chain(full).chain(unserved).chain(crate::vms::of_missing_storages(&local.vms))
+    unreadable
+        .chain(full)
+        .chain(unserved)
+        .chain(crate::vms::of_missing_storages(&local.vms))
+        .chain(crate::vms::of_residences(&local.vms))
 }
 
 /// Each daemon reports the hooks of the whole machine.

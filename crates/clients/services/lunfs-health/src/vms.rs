@@ -9,6 +9,7 @@ use lunfs_api::record;
 use lunfs_api::reply::HostState;
 use lunfs_api::watchlist::Routine;
 use lunfs_client::terminal::time::duration;
+use lunfs_rules::advice;
 use lunfs_rules::census::{KnownVm, Survey};
 use lunfs_rules::vm_record::{Phase, VmRecord};
 
@@ -38,13 +39,17 @@ record! {
         pub title: Option<String>,
         /// Null if it is unknown.
         pub uuid: Option<String>,
-        /// `running`, `stopped` or `unknown`; under HA any state of `ha status`. That of a VM
+        /// `running`, `stopped`, `unknown`, `elsewhere` at another site, or `waiting` for the
+        /// answer of one; under HA any state of `ha status`. That of a VM
         /// outside HA on another machine may be a minute old, and two under Proxmox VE.
         pub state: String,
         /// The host that runs it, or has run or added it last. Without a record, all that have its
         /// definition.
         #[each("the name of a host")]
         pub machines: Vec<String>,
+        /// The other site that has it, as for `--to`, or empty if that is unknown. Null if it lives
+        /// here.
+        pub site: Option<String>,
         /// How it reaches its disks on volumes; empty if that is unknown.
         #[each("`vhost-user-blk`, `file`, `nbd` or `mount`")]
         pub attachments: Vec<String>,
@@ -142,8 +147,18 @@ fn remarks_on(record: &VmRecord) -> Vec<String> {
     let conflict = |host| format!("its definition on {host} is in conflict with the stored one");
     let mut all = Vec::from_iter(record.conflicts.iter().map(conflict));
     let is_defined = record.copies.contains(&record.machine) || record.vm.is_running;
-    if !is_defined && !record.is_under_ha() && !record.vm.name.contains('/') {
+    if !is_defined
+        && record.residence.is_here()
+        && !record.is_under_ha()
+        && !record.vm.name.contains('/')
+    {
         all.push("`lunfs vm add` defines it on a machine again".into());
+    }
+    if record.is_test() {
+        all.push("it tests a failover, and has no backups".into());
+    }
+    if record.residence.awaits_ha.is_some() {
+        all.push("it has had HA: once an agent runs here, repeat `lunfs vm failover`".into());
     }
     all
 }
@@ -191,6 +206,21 @@ fn find<'r>(rows: &'r mut Vec<VmRow>, name: &str, uuid: &str) -> &'r mut VmRow {
 }
 
 impl VmRow {
+    fn add_residence(&mut self, survey: &Survey) {
+        let Some((_, record)) = self.uuid.as_ref().and_then(|uuid| survey.record(uuid)) else {
+            return;
+        };
+        self.site.clone_from(&record.residence.elsewhere);
+        let problem = of_residence(survey, record);
+        if self.site.is_some() && problem.is_none() {
+            self.state = "elsewhere".into();
+            self.machines.clear();
+        } else if self.site.is_none() && problem.is_some() {
+            self.state = "waiting".into();
+        }
+        self.attention.extend(problem.map(|problem| problem.what));
+    }
+
     /// `is_current`: the daemon knows the state of HA as it is now.
     fn add_workload(&mut self, workload: &Workload, is_current: bool) {
         self.ha = true;
@@ -231,6 +261,42 @@ fn notes(survey: &Survey, now_ms: u64) -> Vec<String> {
         _ => {}
     }
     notes
+}
+
+fn of_residence(survey: &Survey, record: &VmRecord) -> Option<Problem> {
+    let KnownVm { name, uuid, is_running, .. } = &record.vm;
+    let runs = *is_running && !survey.stranded.contains(uuid)
+        || survey.own.iter().any(|vm| vm.uuid == *uuid && vm.name == *name && vm.is_running);
+    if record.phase != Phase::Ready {
+        return None;
+    }
+    if let Some(site) = &record.residence.elsewhere {
+        if !runs {
+            return None;
+        }
+        let what =
+            format!("{name} runs here, although it has failed over to the other site {site}");
+        let advice = format!(
+            "stop it here; a snapshot will keep its writes. If this site's data counts, stop it \
+             there, and run {}",
+            advice!("lunfs vm claim --force {}", name)
+        );
+        return Some(Level::Critical.problem("vm_runs_twice", what.trim_end(), advice).about(uuid));
+    }
+    let site = survey.waiting.get(uuid)?;
+    if runs {
+        return None;
+    }
+    let what = format!("{name} does not start until {site} confirms that it has not failed over");
+    let advice =
+        format!("restore the link. If you know that, run {}", advice!("lunfs vm claim {}", name));
+    let level = if record.should_run { Level::Critical } else { Level::Warning };
+    Some(level.problem("vm_waits", what, advice).about(uuid))
+}
+
+/// The VMs that wait for another site, or run although that has them.
+pub(crate) fn of_residences(survey: &Survey) -> Vec<Problem> {
+    survey.records.iter().filter_map(|(_, record)| of_residence(survey, record)).collect()
 }
 
 /// A node of Proxmox VE without the plugin drops its storages from the list of the cluster.
@@ -300,6 +366,7 @@ fn table(reports: &[Report], survey: &Survey, now_ms: u64) -> VmTable {
             find(&mut vms, &subject.name, &subject.uuid).add_expected(expected);
         }
     }
+    vms.iter_mut().for_each(|row| row.add_residence(survey));
     vms.sort_by(|one, other| one.name.cmp(&other.name));
     VmTable { vms, vm_notes: notes(survey, now_ms) }
 }

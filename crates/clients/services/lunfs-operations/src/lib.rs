@@ -37,6 +37,7 @@ use lunfs_cli::vm::VmCommand;
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out;
 
+pub use self::replicate::sites;
 pub use self::saved_vm::SavedVm;
 pub use self::vm::info::details;
 pub use self::vm::restore;
@@ -49,6 +50,11 @@ pub fn run_vm(command: &VmCommand, json: bool) -> Result<()> {
 /// Runs `lunfs replicate`.
 pub fn run_replicate(options: &Replicate, json: bool) -> Result<()> {
     run(|| replicate::run(options, json))
+}
+
+/// Runs `lunfs publish-vms`.
+pub fn run_upkeep() -> Result<()> {
+    upkeep::run(sites::upkeep)
 }
 
 fn run(operation: impl FnOnce() -> Result<()>) -> Result<()> {

@@ -22,7 +22,7 @@ use lunfs_sys::text::{decode, encode};
 use lunfs_vm::libvirt::{self, Domain, Libvirt, Xml};
 use lunfs_vm::proxmox::{self, Proxmox, Task};
 use lunfs_vm::records::census::{self, Everyone};
-use lunfs_vm::records::{Entry, Lock, Registry, copies, owners, upkeep};
+use lunfs_vm::records::{Entry, Lock, Registry, copies, owners, residence, upkeep};
 use lunfs_vm::{Claim, File, Hypervisor as _, LOCK_TIMEOUT, Role, Users, Vm};
 
 /// It outlasts many clones of one template that are made at once.
@@ -157,7 +157,16 @@ impl Managed {
     pub fn for_task(name: &str, task: Task<'_>, access: Access) -> Result<Managed> {
         proxmox::ensure_not_own(name, task)?;
         require!(rustix::process::geteuid().is_root(), Denied, "only root may do that; use sudo");
-        Managed::open(name, access)
+        let managed = Managed::open(name, access)?;
+        if matches!(task, Task::Snapshot(_) | Task::Rollback(_) | Task::Clone(_)) {
+            managed.ensure_at_this_site()?;
+        }
+        Ok(managed)
+    }
+
+    /// Fails if it lives at another site.
+    pub fn ensure_at_this_site(&self) -> Result<()> {
+        self.entry.iter().try_for_each(|entry| residence::ensure_here(&entry.record))
     }
 
     /// Opens the VM that has this name or this UUID.

@@ -120,8 +120,6 @@ pub struct Beside<'a> {
     pub disks: &'a [(&'a Stored, &'a Disk)],
     /// Names this state of the disks.
     pub version: &'a str,
-    /// [`write_new`] or [`replace`].
-    pub write: fn(&str, &[u8]) -> Result<()>,
 }
 
 impl Beside<'_> {
@@ -148,7 +146,7 @@ impl Beside<'_> {
     /// Writes one of the files if the VM has it, and returns whether it has.
     fn copy(&self, file: &str, to: &str) -> Result<bool> {
         let bytes = self.definition.files.get(file);
-        bytes.map_or(Ok(false), |bytes| (self.write)(to, bytes).map(|()| true))
+        bytes.map_or(Ok(false), |bytes| write_new(to, bytes).map(|()| true))
     }
 
     fn write_domain(&self) -> Result<Option<String>> {
@@ -176,33 +174,37 @@ impl Beside<'_> {
         });
         let text = Xml::parse(&text)?.with_generation(self.generation());
         let path = self.path("xml");
-        (self.write)(&path, text.as_bytes()).map(|()| Some(path))
+        write_new(&path, text.as_bytes()).map(|()| Some(path))
     }
 
-    /// A disk that no storage of this machine has is named by its path: its old volume ID might
-    /// be the original.
     fn write_config(&self, vmid: u32) -> Result<Option<String>> {
-        let rules = self.path("fw");
-        // The VM may have lost the rules that an earlier run has written.
-        if !self.copy(FIREWALL, &rules)? && Path::new(&decode(&rules)).try_exists()? {
-            (self.write)(&rules, b"")?;
-        }
+        self.copy(FIREWALL, &self.path("fw"))?;
         let Some(text) = self.definition.text(CONFIG)? else { return Ok(None) };
-        let volumes = &mut BTreeMap::new();
-        for (old, new) in self.disks {
-            volumes.extend(old.named.clone().zip(Some(proxmox::volume_of(&new.shown())?)));
-        }
         let path = self.path("conf");
-        if volumes.values().any(|volume| volume.starts_with('/')) {
-            errln!(
-                "{path} names disks by their paths, with which they get no exports, and a TPM does \
-                 not start. Before its VM runs, put them into images/{vmid} of a storage"
-            );
-        }
-        let copy = VmCopy { vmid, volumes, generation: self.generation(), is_beside: false };
-        let text = Config(text).of_copy(&copy);
-        (self.write)(&path, text.as_bytes()).map(|()| Some(path))
+        let text = config_on(text, vmid, self.disks, self.generation())?;
+        write_new(&path, text.as_bytes()).map(|()| Some(path))
     }
+}
+
+/// A configuration on other disks. One that no storage of this machine has is named by its path:
+/// its old volume ID might be the original.
+pub fn config_on(
+    text: &str,
+    vmid: u32,
+    disks: &[(&Stored, &Disk)],
+    generation: u128,
+) -> Result<String> {
+    let volumes = &mut BTreeMap::new();
+    for (old, new) in disks {
+        volumes.extend(old.named.clone().zip(Some(proxmox::volume_of(&new.shown())?)));
+    }
+    if volumes.values().any(|volume| volume.starts_with('/')) {
+        errln!(
+            "the VM {vmid} names disks by their paths, with which they get no exports, and a TPM \
+             does not start. Before it runs, put them into images/{vmid} of a storage"
+        );
+    }
+    Ok(Config(text).of_copy(&VmCopy { vmid, volumes, generation, is_beside: false }))
 }
 
 /// Gives libvirt the state of a domain's TPM, which is also in the file `copy`, unless it has one.

@@ -9,6 +9,7 @@ use lunfs_client::wait::poll;
 use lunfs_ha::admin::workloads;
 use lunfs_ha::markers;
 use lunfs_ha::site::Site;
+use lunfs_rules::residence::HaSettings;
 use lunfs_rules::{advice, quoted};
 use lunfs_vm::{manager_of, proxmox};
 
@@ -32,6 +33,29 @@ pub fn redefine(name: &str) -> Result<()> {
 /// Puts a domain under HA, which neither starts nor stops it for that.
 pub fn put_under_ha(name: &str) -> Result<()> {
     order_ha(&["add", "--stopped", name])
+}
+
+/// Puts a stopped VM under HA, with the settings that it has had at another site.
+pub(crate) fn restore_ha(name: &str, settings: HaSettings) -> Result<()> {
+    if let Some(vmid) = proxmox::vmid_in(name) {
+        return proxmox::put_under_ha(vmid);
+    }
+    let values = [
+        format!("--priority={}", settings.priority),
+        format!("--attempts={}", settings.attempts),
+        format!("--delay={}", settings.delay_ms / 1000),
+        format!("--stop-timeout={}", settings.stop_ms / 1000),
+    ];
+    let mut words = vec!["add", "--stopped"];
+    words.extend(values.iter().map(String::as_str));
+    if settings.allows_unfenced {
+        words.push("--unfenced-devices");
+    }
+    if settings.allows_local_state {
+        words.push("--local-state");
+    }
+    words.push(name);
+    order_ha(&words)
 }
 
 /// Starts a VM.

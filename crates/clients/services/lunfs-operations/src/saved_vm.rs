@@ -13,13 +13,15 @@ use lunfs_client::terminal::out::errln;
 use lunfs_mover::plan::hash;
 use lunfs_mover::points::{self, VmName};
 use lunfs_paths::series;
+use lunfs_rules::residence::SentRecord;
 use lunfs_sys::text::decode;
-use lunfs_vm::libvirt::{self, Xml};
+use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
+use lunfs_vm::libvirt::{self, TpmState, Xml};
 use lunfs_vm::proxmox::config::{Config, Drive};
 use lunfs_vm::{Attachment, File, Role, proxmox};
 use serde::{Deserialize, Serialize};
 
-use crate::placement::{self, Beside};
+use crate::placement;
 use crate::stored::{CONFIG, DEFINITION, Definition, Stored};
 
 /// A VM as it was at a snapshot.
@@ -32,14 +34,9 @@ pub struct SavedVm {
     /// The guest's file systems were frozen. Only the snapshot of a VM stores that.
     #[serde(default)]
     pub is_frozen: bool,
-}
-
-/// The files of a VM beside its first disk.
-pub struct Written {
-    /// The path of its definition.
-    pub path: String,
-    /// The text of that.
-    pub text: String,
+    /// Its record. Only a recovery point has that, and none of 0.7.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<SentRecord>,
 }
 
 /// Whether this machine has a file. One that cannot be looked up is of no use to a VM either.
@@ -122,28 +119,33 @@ impl SavedVm {
         Ok(definition)
     }
 
-    /// Writes its files as `NAME.KIND.*` beside the first of these disks, which take the places of
-    /// its own.
-    pub fn write_beside(&self, disks: &[Disk], kind: &str, snapshot: &str) -> Result<Written> {
+    /// Its text for this site: on these disks, which take the places of its own, and with its state
+    /// in these files.
+    pub fn on(&self, disks: &[Disk], state: StatePaths, snapshot: &str) -> Result<String> {
         require!(
             !disks.is_empty() && disks.len() == self.disks.len(),
             Invalid,
             "the definition has other disks than its recovery point"
         );
-        let beside = Beside {
-            definition: &self.for_this_site(snapshot)?,
-            stem: &format!("{}.{kind}", self.definition.name),
-            disks: &Vec::from_iter(self.disks.iter().zip(disks)),
-            version: snapshot,
-            write: placement::replace,
-        };
-        let path = beside.write_all()?.context("the VM has no definition")?;
-        let text = std::fs::read_to_string(series::real(decode(&path).as_ref())?);
-        Ok(Written { text: text.with_context(|| format!("cannot read {path}"))?, path })
+        let definition = self.for_this_site(snapshot)?;
+        let text = definition.text(self.key())?.context("the VM has no definition")?;
+        let pairs = Vec::from_iter(self.disks.iter().zip(disks));
+        if let Some(vmid) = definition.vmid {
+            return placement::config_on(text, vmid, &pairs, hash(snapshot));
+        }
+        let mut text = text.to_owned();
+        if matches!(Xml::parse(&text)?.tpm_state(), Some(TpmState::InDirectory(_))) {
+            text = Xml::parse(&text)?
+                .with_state(&StatePaths { variables: None, tpm: state.tpm.clone() });
+        }
+        let disks = pairs.iter().map(|(old, new)| placement::in_place_of(old, new.shown()));
+        let StatePaths { variables, tpm } = state;
+        let files = NewFiles { disks: disks.collect(), variables, tpm, keeps_shared: false };
+        Ok(Xml::parse(&text)?.of_copy(&files))
     }
 
     /// The paths of the disks that it writes besides these. Here, they may be another VM's.
-    pub fn unsent(&self, written: &Written, disks: &[Disk]) -> Result<Vec<String>> {
+    pub fn unsent(&self, text: &str, disks: &[Disk]) -> Result<Vec<String>> {
         if self.definition.vmid.is_some() {
             return Ok(Vec::new());
         }
@@ -153,13 +155,13 @@ impl SavedVm {
             }
             _ => None,
         };
-        let paths = Xml::parse(&written.text)?.files().into_iter().filter_map(path_of);
+        let paths = Xml::parse(text)?.files().into_iter().filter_map(path_of);
         Ok(paths.filter(|path| disks.iter().all(|disk| disk.shown() != *path)).collect())
     }
 
     /// The files that it has left behind, and without which it cannot start on this machine.
     /// Proxmox VE starts without the drives that were left out.
-    pub fn lacks(&self, written: &Written) -> Result<Vec<String>> {
+    pub fn lacks(&self, text: &str) -> Result<Vec<String>> {
         if self.definition.vmid.is_some() {
             return Ok(Vec::new());
         }
@@ -179,7 +181,7 @@ impl SavedVm {
             (Attachment::Undefined, Some((pool, volume))) => Some(format!("{pool}/{volume}")),
             _ => None,
         };
-        let files = Xml::parse(&written.text)?.files().into_iter();
+        let files = Xml::parse(text)?.files().into_iter();
         Ok(files.filter(is_needed).filter_map(lacking).collect())
     }
 }

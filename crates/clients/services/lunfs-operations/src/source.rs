@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Error, Result};
 use lunfs_api::request::{self, SnapshotName};
 use lunfs_client::disk::{Disk, volume_of};
-use lunfs_client::failure::require;
+use lunfs_client::failure::{refuse, require};
 use lunfs_paths::series;
+use lunfs_vm::records::residence;
 use lunfs_vm::still::{Held, Hold};
 use lunfs_vm::{File, Vm, ensure_settled};
 
@@ -69,12 +70,20 @@ impl Source {
 
     /// A VM of any machine.
     pub fn of_vm(name: &str) -> Result<Source> {
-        Source::of(Managed::open(name, Access::Read)?.vm)
+        let managed = Managed::open(name, Access::Read)?;
+        managed.ensure_at_this_site()?;
+        Source::of(managed.vm)
     }
 
     /// The same for a backup.
     pub fn for_backup(name: &str) -> Result<Source> {
-        let Managed { vm, entry, .. } = Managed::open(name, Access::Read)?;
+        let managed = Managed::open(name, Access::Read)?;
+        managed.ensure_at_this_site()?;
+        let Managed { vm, entry, .. } = managed;
+        // Its disks may be outdated, and would be its latest backup.
+        if let Some(why) = entry.as_ref().filter(|it| !it.runs()).and_then(residence::obstacle) {
+            refuse!(Busy, "{why}");
+        }
         let excluded = entry.map(|entry| entry.record.excluded_drives).unwrap_or_default();
         let Chosen { disks, extras } = vm_files::for_backup(&vm, &excluded)?;
         let (disks, names) = disks.into_iter().unzip();

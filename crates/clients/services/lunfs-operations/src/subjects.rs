@@ -13,7 +13,6 @@ use lunfs_client::location;
 use lunfs_client::terminal::out::errln;
 use lunfs_disks::expected::{Expectations, Limit};
 use lunfs_disks::list;
-use lunfs_mover::points;
 use lunfs_paths::resolve::{self, Directory, Target};
 use lunfs_paths::series;
 use lunfs_rules::vm_record::{Phase, Standing};
@@ -103,6 +102,9 @@ fn drives_of(name: &str, kind: &Routine) -> Result<Option<Vec<File>>> {
         errln!("{name} is left out, since lunfs is {task}");
         return Ok(None);
     }
+    if Config(&config).tested(vmid).is_some() {
+        return Ok(None);
+    }
     let mut files = proxmox::files(&config)?;
     files.retain(|file| file.role != Role::Medium && !file.is_excluded);
     Ok(Some(files))
@@ -119,34 +121,24 @@ fn current_names(domains: Vec<String>) -> Result<Vec<String>> {
     Ok(domains.into_iter().map(current).collect())
 }
 
-/// Why a VM with these drives is not this machine's to work on, if so.
-fn why_left_out(name: &str, drives: &[File], kind: &Routine) -> Result<Option<String>> {
+/// Why the stopped VM with these drives is left out, if so. It may have no record that tells.
+fn why_left_out(name: &str, drives: &[File]) -> Result<Option<&'static str>> {
     let mut is_standby = true;
     let mut is_written = false;
-    let mut machine = None;
     for drive in drives {
         let (disk, _) = series::find(&drive.find()?)?;
         is_standby &= disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica);
-        machine = machine.or(points::last(&disk)?.and_then(|point| point.machine));
         // A shared disk may have other writers than its VM.
         let found = disk.call(request::Disk { path: disk.path(), space: false })?;
         is_written |= found.writer.is_some() && !found.multi_writer;
     }
-    let is_replication = *kind == Routine::Replication;
-    if is_standby && is_replication {
-        return Ok(Some("its disks are replicas".into()));
+    if is_standby {
+        return Ok(Some("its disks are replicas"));
     }
-    // Several machines of libvirt may have a definition of one domain, and outdated local state.
-    let other = machine.filter(|machine| is_replication && *machine != machine_name());
-    let why = match other {
-        _ if is_written => Some("it runs on another machine".into()),
-        Some(machine) => Some(format!("{machine} has sent it last; --domain sends it from here")),
-        None => None,
-    };
-    let is_in_doubt = why.is_some()
+    let is_elsewhere = is_written
         && proxmox::vmid_in(name).is_none()
         && !Libvirt.list(true)?.iter().any(|running| running == name);
-    Ok(why.filter(|_| is_in_doubt))
+    Ok(if is_elsewhere { Some("it runs on another machine") } else { None })
 }
 
 /// Whether a run over all VMs works on this one. After an error it does, and fails for that VM.
@@ -158,8 +150,11 @@ fn is_due(name: &str, kind: &Routine, may_be_stopped: bool) -> bool {
         errln!("{name} has no disk on a lunfs volume, and is left out");
         return false;
     }
-    let why = may_be_stopped.then(|| why_left_out(name, &drives, kind).ok()?).flatten();
-    why.inspect(|why| errln!("{name} is left out, since {why}")).is_none()
+    if may_be_stopped && let Ok(Some(why)) = why_left_out(name, &drives) {
+        errln!("{name} is left out, since {why}");
+        return false;
+    }
+    true
 }
 
 /// The records of the VMs that exist.
@@ -176,8 +171,20 @@ fn runs_on_peer(entry: &Entry) -> bool {
         && !Domain::named(&entry.record.vm.name).is_running()
 }
 
-/// The VMs that this machine can back up although its manager may lack them.
-fn of_other_machines(records: &[Entry], is_node: bool) -> Vec<String> {
+/// Whether the record of a VM leaves its routine to another machine or site, or to none.
+pub(crate) fn is_skipped(entry: &Entry, kind: &Routine) -> bool {
+    let record = &entry.record;
+    if !record.needs_protection() {
+        return true;
+    }
+    match kind {
+        Routine::Backup => record.is_excluded || runs_on_peer(entry),
+        _ => entry.is_of_peer() && !Domain::named(&record.vm.name).is_running(),
+    }
+}
+
+/// The VMs that this machine can work on although its manager may lack them.
+fn of_other_machines(records: &[Entry], kind: &Routine, is_node: bool) -> Vec<String> {
     let mut names = Vec::new();
     for entry @ Entry { record, .. } in records {
         let name = &record.vm.name;
@@ -186,7 +193,7 @@ fn of_other_machines(records: &[Entry], is_node: bool) -> Vec<String> {
             None => true,
         };
         let is_unique = records.iter().filter(|other| other.record.vm.name == *name).count() == 1;
-        if is_reachable && is_unique && !record.is_excluded {
+        if is_reachable && is_unique && !is_skipped(entry, kind) {
             names.push(name.clone());
         }
     }
@@ -208,7 +215,7 @@ impl Subject {
             Some(_) => entry.is_own(),
             None => Domain::named(&self.name).is_running(),
         };
-        (!is_bound).then_some(entry.volume.host)
+        if is_bound { None } else { Some(entry.volume.host) }
     }
 
     /// Finds its disks.
@@ -263,14 +270,13 @@ impl Subjects {
         let kind = self.kind.clone();
         let is_listing = selection.running_domains || selection.all_vms;
         let mut records = Vec::new();
-        if is_listing && kind == Routine::Backup {
+        if is_listing {
             // A VM that is missing for that reason becomes overdue.
             records = live_records().inspect_err(|why| errln!("{why:#}")).unwrap_or_default();
         }
         let is_wanted = |name: &String| {
             let mut own = records.iter().filter(|entry| entry.record.vm.name == *name).peekable();
-            let is_skipped = own.peek().is_some()
-                && own.all(|entry| entry.record.is_excluded || runs_on_peer(entry));
+            let is_skipped = own.peek().is_some() && own.all(|entry| is_skipped(entry, &kind));
             !is_excepted(name) && !is_skipped && is_due(name, &kind, selection.all_vms)
         };
         let is_node = proxmox::is_node();
@@ -280,7 +286,7 @@ impl Subjects {
             self.add_list(RUNNING_DOMAINS.into(), listed.err().map(|why| format!("{why:#}")));
         }
         if selection.all_vms {
-            let mut further = of_other_machines(&records, is_node);
+            let mut further = of_other_machines(&records, &kind, is_node);
             further.retain(|name| !names.contains(name));
             let is_wanted = |name: &String| match proxmox::vmid_in(name) {
                 Some(_) => !is_excepted(name),

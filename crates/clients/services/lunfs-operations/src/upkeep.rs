@@ -6,12 +6,34 @@ use anyhow::{Error, Result};
 use lunfs_cli::env_file;
 use lunfs_client::failure::refuse;
 use lunfs_disks::expected::{BACKUP_AGE_MAX, Expectations, Limit, backup_of};
+use lunfs_ha::admin::workloads;
 use lunfs_ha::vm_records;
+use lunfs_rules::census::KnownVm;
 use lunfs_rules::vm_record::Phase;
+use lunfs_sys::now_ms;
+use lunfs_vm::libvirt::Xml;
 use lunfs_vm::records::{Entry, Registry, owners, upkeep};
 use lunfs_vm::survey;
 
 use crate::subjects::live_records;
+
+/// Gives the record of a stopped domain another name, and its workload if it has one.
+pub(crate) fn rename(registry: &Registry, old: &KnownVm, name: &str) -> Result<()> {
+    if registry.find(&old.uuid)?.is_some_and(|entry| entry.record.is_under_ha())
+        && let Some(site) = vm_records::site_with(registry, &old.name)?
+    {
+        workloads::rename(&site, &old.name, name)?;
+        // After a crash in between, the timer or the next command does this.
+        return vm_records::follow(registry, &site, name);
+    }
+    let rename = |Entry { record, .. }: &mut Entry| {
+        record.definition = Xml::parse(&record.definition)?.with_name(name);
+        record.defined_ms = now_ms();
+        record.vm.name = name.into();
+        Ok(())
+    };
+    registry.update(&old.uuid, rename).map(drop)
+}
 
 /// Lets the expectations of renamed VMs follow them.
 pub(crate) fn follow_renames(registry: &Registry) -> Result<()> {
@@ -35,7 +57,7 @@ pub fn expect_backups(target: &str) -> Result<()> {
     lists.unreadable.pop().map_or(Ok(()), Err)?;
     for Entry { volume, record } in entries {
         let subject = backup_of(&record.vm, target);
-        if record.is_excluded {
+        if record.is_excluded || !record.needs_protection() {
             lists.forget_all(&subject)?;
         } else if !volume.mount.is_read_only() && !record.vm.attachments.is_empty() {
             lists
@@ -53,14 +75,15 @@ pub fn exchange() -> Result<()> {
     all_of(&errors)
 }
 
-/// Does all that is due. A step that fails delays no other.
-pub fn run() -> Result<()> {
+/// Does all that is due, with `for_sites` as one step. A step that fails delays no other.
+pub(crate) fn run(for_sites: fn(&Registry) -> Vec<Error>) -> Result<()> {
     let registry = &Registry::open()?;
     let mut errors = vm_records::follow_all(registry);
     errors.extend(upkeep::discard_unfinished(registry));
     errors.extend(upkeep::refresh_copies(registry));
     errors.extend(upkeep::follow_moves(registry, false));
     errors.extend(follow_renames(registry).err());
+    errors.extend(for_sites(registry));
     if Path::new(env_file::BACKUP).exists() {
         errors.extend(expect_backups("").err());
     }

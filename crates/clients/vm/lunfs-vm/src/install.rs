@@ -1,7 +1,7 @@
 //! The one way by which lunfs gives a manager a definition, and the VM its record.
 
 use anyhow::{Context, Result};
-use lunfs_client::failure::refuse;
+use lunfs_client::failure::{refuse, require};
 use lunfs_client::records;
 use lunfs_rules::advice;
 
@@ -29,6 +29,22 @@ pub fn ensure_unknown(registry: &Registry, new: &Domain) -> Result<()> {
 /// Fails if a VM of any machine has the name that a domain is to get.
 pub fn ensure_name_is_free(registry: &Registry, renamed: &Domain) -> Result<()> {
     ensure_no_namesake(registry, renamed, "")
+}
+
+/// Fails unless [`Identity::Same`] could give this machine a VM that another site has had.
+pub fn ensure_installable(registry: &Registry, name: &str, uuid: Option<&str>) -> Result<()> {
+    if proxmox::vmid_in(name).is_none() {
+        let domain = Domain { name: name.into(), uuid: uuid.unwrap_or_default().into() };
+        drop(upkeep::publish(registry));
+        copies::make_room(registry, &domain)?;
+        let others = Everyone::read(registry)?.except(&domain.uuid);
+        require!(
+            uuid.is_none() || others.iter().all(|vm| vm.name != name),
+            Exists,
+            "another domain of this site is called {name}; nothing was done: rename that"
+        );
+    }
+    manager_of(name).ensure_installable(name, uuid)
 }
 
 fn ensure_no_namesake(registry: &Registry, new: &Domain, uuid: &str) -> Result<()> {

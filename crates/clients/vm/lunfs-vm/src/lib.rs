@@ -36,7 +36,9 @@ pub mod translate;
 mod users;
 mod vm;
 
-pub use self::install::{Identity, ensure_name_is_free, ensure_unknown, install, reserve};
+pub use self::install::{
+    Identity, ensure_installable, ensure_name_is_free, ensure_unknown, install, reserve,
+};
 pub use self::manager::{Claim, Hypervisor, LOCK_TIMEOUT, NewVm, Outcome, Pause, Preferred};
 pub use self::managers::{manager_of, setup_for};
 pub use self::users::Users;

@@ -121,9 +121,6 @@ pub trait Hypervisor: Sync {
     /// The command that starts a VM, for people.
     fn start_command(&self, name: &str) -> String;
 
-    /// The commands of a shell that turn a VM off and remove it, for people.
-    fn removal_command(&self, name: &str) -> String;
-
     /// Says how a drive that cannot be backed up gets into backups, or stays out of them.
     fn backup_advice(&self, vm: &Vm, drive: &File) -> String;
 }

@@ -15,7 +15,7 @@ use lunfs_sys::now_ms;
 use lunfs_sys::replace::{Outlives, replace};
 use lunfs_sys::text::encode;
 
-use crate::records::{Entry, Registry, census, upkeep};
+use crate::records::{Entry, Registry, census, residence, upkeep};
 use crate::summary;
 
 /// Root and the group `lunfs` can read it.
@@ -59,7 +59,16 @@ pub fn refresh(registry: &Registry) -> Result<()> {
             Err(why) => survey.failures.push(format!("{point}: {why:#}")),
         }
     }
+    for entry in entries.iter().filter(|entry| entry.record.is_live()) {
+        if let Some(route) = residence::to_ask(entry).first() {
+            survey.waiting.insert(entry.record.vm.uuid.clone(), route.to.clone());
+        }
+    }
     for Entry { volume, mut record } in entries {
+        // A machine that has died could not note that.
+        if record.machine != volume.host && !volume.peers.contains(&record.machine) {
+            survey.stranded.insert(record.vm.uuid.clone());
+        }
         // It may have passwords.
         record.definition.clear();
         survey.records.push((encode(&volume.mount.point), record));

@@ -36,7 +36,12 @@ pub fn families(diagnosis: &Diagnosis) -> Vec<Family> {
         gauge(
             "lunfs_vm_protected",
             "1 if the VM is under HA, or its backup or its replica is expected.",
-            vms.iter().flat_map(protections).collect(),
+            vms.iter().filter(|vm| vm.site.is_none()).flat_map(protections).collect(),
+        ),
+        gauge(
+            "lunfs_vm_elsewhere",
+            "1 if the VM lives at another site.",
+            vms.iter().map(|vm| of_vm(vm, vm.site.is_some().into())).collect(),
         ),
         gauge(
             "lunfs_vm_attention",

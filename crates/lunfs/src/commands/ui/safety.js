@@ -3,7 +3,7 @@
 import { age, cell, count, el, empty, name, pill } from "./draw.js";
 import { TONES, reportOf } from "./views.js";
 
-const RUN_STATES = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", unknown: "warn" };
+const RUN_STATES = { running: "good", stopped: "idle", failed: "bad", unplaced: "bad", stalled: "bad", paused: "warn", dormant: "idle", elsewhere: "idle", waiting: "warn", unknown: "warn" };
 const VM_TITLES = ["VM", "State", "Machine", "Attachment", "HA", "Backup", "Replica", "Attention"];
 const runState = (state) => pill(RUN_STATES[state] ?? "info", state);
 
@@ -14,7 +14,7 @@ export function vms({ diagnosis, status }) {
   const row = (vm) => el("tr", "",
     cell("", name(vm.name), " ", vm.title && el("small", "", name(vm.title))),
     cell("fit", runState(vm.state)),
-    cell("fit", name(vm.machines.join(", "))),
+    cell("fit", name(vm.site ?? vm.machines.join(", "))),
     cell("fit dim", vm.attachments.join(", ")),
     cell("fit", vm.ha ? "yes" : no()),
     cell("fit", protection(vm.has_backup, vm.last_backup_ms)),
@@ -30,7 +30,7 @@ export function vmCount({ diagnosis }) {
   const number = (test) => all.filter(test).length;
   return [[
     `${number((vm) => vm.state === "running")} of ${all.length} running`,
-    `${number((vm) => !vm.has_backup && !vm.has_replica)} without backup or replica`,
+    `${number((vm) => !vm.has_backup && !vm.has_replica && vm.site === null)} without backup or replica`,
     `${number((vm) => vm.attention.length > 0)} to look at`,
   ].join(" \u00b7 ")];
 }

@@ -35,6 +35,8 @@ pub enum Kind {
     NoLock,
     /// Another domain or workload has its name.
     Namesake,
+    /// It lives at another site, or may.
+    OtherSite,
     /// A rule forbids the machine.
     Rule,
     /// Its starts have failed, or were refused.
@@ -100,6 +102,7 @@ impl Kind {
             Kind::NoFile => "no_file",
             Kind::NoLock => "no_lock",
             Kind::Namesake => "namesake",
+            Kind::OtherSite => "other_site",
             Kind::Rule => "rule",
             Kind::StartFailed => "start_failed",
             Kind::HostSilent => "host_silent",

@@ -202,6 +202,7 @@ fn advice(kind: Kind, name: &str) -> String {
         }
         Kind::NoLock | Kind::Unrecorded => "free space on the volume; see `lunfs status`".into(),
         Kind::Namesake => "rename or undefine the other domain".into(),
+        Kind::OtherSite => "see `lunfs status`, which names that site and the cure".into(),
         Kind::Rule => "bring a machine back, or change the rule: `lunfs ha rule list`".into(),
         Kind::StartFailed => format!(
             "remove the cause, then run {start}",

@@ -46,7 +46,7 @@ mkdir -p /run/lunfs-disks /var/lib/swtpm-localca
 ldconfig
 echo libvirt-qemu:x:64055:64055::/:/bin/false >>/etc/passwd
 printf 'libvirt-qemu:x:64055:\nkvm:x:64056:\n' >>/etc/group
-printf '127.0.0.1 localhost\n127.0.0.2 m1 m2\n' >/etc/hosts
+printf '127.0.0.1 localhost\n127.0.0.2 m1 m2 m3 m4\n' >/etc/hosts
 printf '%s\n' 'auth_unix_rw = "none"' "host_uuid = \"$(cat /proc/sys/kernel/random/uuid)\"" \
     >/etc/libvirt/libvirtd.conf
 cat >/etc/libvirt/qemu.conf <<END

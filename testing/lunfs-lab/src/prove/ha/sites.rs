@@ -1,9 +1,8 @@
 //! `two-sites`: a UEFI guest with a TPM and two disks is replicated under Debian's libvirt. It is
-//! tested at the second site, fails over to it, and returns. Each boot verifies the earlier
-//! records, and counts itself in the TPM.
+//! under HA, is tested at the second site, fails over to it, and returns. Each boot verifies the
+//! earlier records, and counts itself in the TPM.
 //!
-//! Each site has its own volume and its own libvirt, which keeps the UEFI variables and the TPM
-//! locally.
+//! Each site has its own volume and its own libvirt, and an agent.
 
 use std::fs;
 
@@ -12,6 +11,7 @@ use xtask::{shell, tools};
 
 use super::libvirt::{self, console, wait_for_records};
 use super::machine::Machine;
+use super::vhost::wait_for_script;
 use crate::prove::guest::vm;
 use crate::prove::world::World;
 use crate::prove::{Measurement, Params};
@@ -27,10 +27,12 @@ const DEVICES: &str = "<disk type='file'><driver name='qemu' type='raw' cache='n
 /// Stands for ssh: runs a command on the machine whose process the file `HOST.pid` names.
 const SSH: &str = r#"#!/bin/sh
 while [ "$1" != -- ]; do shift; done
-exec nsenter --mount --uts --target "$(cat "$2.pid")" sh -c "cd '$PWD'; $3""#;
+dir=$(dirname "$(readlink "$0")")
+exec nsenter --mount --uts --target "$(cat "$dir/$2.pid")" sh -c "cd '$dir'; $3""#;
 
 /// The end of the UEFI variables is unused.
-const VARIABLES: &str = r"file=$(virsh dumpxml db | sed -n 's,.*<nvram.*>\(.*\)</nvram>,\1,p')";
+const VARIABLES: &str =
+    r"file=$(virsh dumpxml db | sed -n 's,.*<nvram.*>/run/lunfs-disks\(.*\)</nvram>,\1,p')";
 
 /// The guest `db`, with the disks `db` and `data`.
 pub(super) fn domain(world: &World, seed: u64) -> Result<String> {
@@ -43,10 +45,10 @@ pub(super) fn domain(world: &World, seed: u64) -> Result<String> {
 
 /// Boots the machine of a site, which has only the volume at `/run/VOLUME`.
 fn boot(world: &World, name: &'static str, setup: &str) -> Result<Machine> {
-    let machine = libvirt::boot(world, name, &libvirt::packages()?)?;
+    let machine = libvirt::boot_without_agent(world, name, &libvirt::packages()?, "root", ":")?;
     fs::write(world.path(&format!("{name}.pid")), machine.pid().to_string())?;
-    machine.run(&format!("install ssh /run/bin\n{setup}"))?;
-    Ok(machine)
+    machine.run(&format!("chmod +x ssh; ln -s $PWD/ssh /run/bin\n{setup}"))?;
+    machine.start_agent().map(|()| machine)
 }
 
 /// Starts a guest with a line of shell. It must find at least this record, and this many earlier
@@ -90,27 +92,36 @@ pub fn run(params: &Params) -> Result<Measurement> {
     first.run(
         "for disk in db data; do lunfs disk create /run/ds1/$disk --size 64M; done
         echo first 1<>/run/ds1/data; truncate -s 1M /run/ds1/seed.iso
-        lunfs libvirt-xml <domain.xml | virsh define /dev/stdin",
+        virsh define domain.xml; lunfs vm add db --attachment file",
     )?;
-    let sent = verify_boot(&world, &first, "virsh start db", [0, 0])?;
+    let sent =
+        verify_boot(&world, &first, "lunfs ha add db --priority 7; lunfs ha start db", [0, 0])?;
     print!("{}", first.run("lunfs replicate --all-vms --to m2:/run/ds9; lunfs status")?);
     first.kill()?;
 
     verify_boot(&world, &second, "lunfs vm failover db --test --start | tee said", [sent, 1])?;
     second.run(r#"eval "$(sed -n 's/.*to end the test, run: //p' said)""#)?;
     verify_boot(&world, &second, "lunfs vm failover --all --start", [sent, 1])?;
+    second.run("lunfs ha info db --json | grep '\"priority\": *7'")?;
+
+    // Its agent is to start the outdated guest.
+    let first = boot(&world, "m1", "")?;
+    wait_for_script(&first, "lunfs vm list | grep '^db  *elsewhere  *m2:/run/ds9'")?;
+    print!("{}", second.run("lunfs replicate --back; lunfs ha status | grep '^db .*running'")?);
+    first.run("[ -z \"$(virsh list --name)\" ]; lunfs disk info /run/ds1/db | grep demoted-")?;
     // This guest knows no power button.
     second.run(&format!(
-        "virsh destroy db; grep -q first /run/ds9/data; echo second 1<>/run/ds9/data; {VARIABLES}
+        "lunfs ha stop --force db; grep -q first /run/ds9/data; echo second 1<>/run/ds9/data
+        {VARIABLES}
         printf kept | dd of=$file bs=1 seek=$(($(stat -c %s $file) - 4)) conv=notrunc status=none"
     ))?;
     let (written, ..) = console(&world, "db");
 
-    let first = boot(&world, "m1", "lunfs libvirt-xml <domain.xml | virsh define /dev/stdin")?;
-    print!("{}", second.run("lunfs vm switch db --to m1:/run/ds1; ! virsh start db 2>&1")?);
-    let durable = verify_boot(&world, &first, "virsh start db", [written, 2])?;
+    print!("{}", second.run("lunfs vm switch db --to m1:/run/ds1; ! lunfs ha start db 2>&1")?);
+    let durable = verify_boot(&world, &first, "lunfs ha start db", [written, 2])?;
     first.run(&format!(
-        "lunfs replicate --all-vms --to m2:/run/ds9; virsh destroy db; grep -q second /run/ds1/data
+        "lunfs replicate --all-vms --to m2:/run/ds9; lunfs ha stop --force db
+        grep -q second /run/ds1/data
         {VARIABLES}; [ $(tail -c 4 $file) = kept ]; lunfs check /run/ds1"
     ))?;
     second.run("lunfs check /run/ds9")?;

@@ -63,7 +63,7 @@ fn goes_on(world: &World, after: &str) -> Result<u64> {
     Ok(durable)
 }
 
-fn wait_for_script(machine: &Machine, script: &str) -> Result<Duration> {
+pub(super) fn wait_for_script(machine: &Machine, script: &str) -> Result<Duration> {
     wait_until(script, || {
         std::thread::sleep(10 * PAUSE);
         Ok(machine.run(script).is_ok())
@@ -100,7 +100,7 @@ fn fill_volume(world: &World, machine: &Machine) -> Result<()> {
 fn verify_copy(world: &World, machine: &Machine, dir: &str, durable: u64) -> Result<()> {
     machine.run(&format!(
         "sed '/<uuid>/d; s/<name>db/<name>{dir}/; s/db.console/{dir}.console/' \
-         /run/ds3/{dir}/db*.xml | virsh create /dev/stdin
+         /run/ds3/restored/db.xml | sed s,/restored/,/{dir}/, | virsh create /dev/stdin
         [ $(virsh dumpxml {dir} | grep -c /run/lunfs-vhost/run/ds3/{dir}/) = 2 ]"
     ))?;
     let find = format!("grep -ao 'writes after [0-9]*.$' logs/{dir}.console | tr -dc 0-9 | grep .");

@@ -173,7 +173,7 @@ pub fn restore(lives: &mut Lives<'_>) -> Result<bool> {
 pub fn restore_new(lives: &mut Lives<'_>) -> Result<bool> {
     let is_gone = lives.random.bool();
     let all = if is_gone { &lives.gone } else { &lives.vms };
-    let Some(old) = lives.random.choice(all).cloned().filter(|_| !lives.is_full()) else {
+    let (Some(old), false) = (lives.random.choice(all).cloned(), lives.is_full()) else {
         return Ok(false);
     };
     let mut name = lives.free_name()?;

@@ -94,7 +94,7 @@ pub fn save(lives: &mut Lives<'_>) -> Result<bool> {
 }
 
 /// Runs a line on each machine at nearly the same time. Returns which have succeeded.
-fn at_once(lives: &mut Lives<'_>, at: usize, lines: [&str; 2]) -> Result<[bool; 2]> {
+pub fn at_once(lives: &mut Lives<'_>, at: usize, lines: [&str; 2]) -> Result<[bool; 2]> {
     let first = lives.site.begin(at, lines[0])?;
     let delay = format!("sleep 0.{:03}; {}", lives.random.u32(..60), lines[1]);
     let second = lives.site.begin(1 - at, &delay)?;

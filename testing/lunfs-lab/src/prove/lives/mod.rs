@@ -10,6 +10,7 @@
 //! | `oracle` | what a user may expect, and its comparison with the machines |
 //! | `steps`, `mishaps` | what a user does; slips, races and lost machines |
 //! | `backups` | the nightly job, and both restores |
+//! | `sites` | replication, switches, failovers, their tests, and outages of a whole site |
 //! | [`stand_in`] | a libvirt that starts no guest |
 //!
 //! `--only` takes a list of steps, and `--binary` another lunfs.
@@ -18,6 +19,7 @@ mod backups;
 mod mishaps;
 mod oracle;
 mod site;
+mod sites;
 pub mod stand_in;
 mod steps;
 
@@ -27,6 +29,7 @@ use anyhow::{Context, Result, ensure};
 
 use self::oracle::Lives;
 use self::site::Site;
+use self::sites::Sites;
 use super::world::World;
 use super::{Measurement, Params};
 
@@ -73,44 +76,97 @@ const ALL: [(&str, u32, Step); 31] = [
     ("crash", 1, mishaps::crash),
 ];
 
+/// Those of them that are taken at two sites. No agent runs, and a restore would sweep replicas.
+const AT_TWO_SITES: &str = "create,start,stop,migrate,edit,attach,detach,rename,snapshot,rollback,\
+                            clone,tidy,night,timer,list,old-name,race";
+
 /// Runs the scenario with the stand-in.
 pub fn run(params: &Params) -> Result<Measurement> {
-    live("lives", params, params.rounds.unwrap_or(STEPS), false)
+    live("lives", params, false, false)
 }
 
 /// Runs it under libvirt.
 pub fn run_under_libvirt(params: &Params) -> Result<Measurement> {
-    live("lives-libvirt", params, params.rounds.unwrap_or(LIBVIRT_STEPS), true)
+    live("lives-libvirt", params, true, false)
 }
 
-fn live(name: &str, params: &Params, steps: u32, has_libvirt: bool) -> Result<Measurement> {
-    let mut world = match &params.binary {
-        Some(binary) => World::with_binary(name, binary.clone())?,
-        None => World::new(name, params.is_slice)?,
-    };
-    world.format_image("2G")?;
-    let is_wanted = |name: &str| {
-        params.only.as_ref().is_none_or(|only| only.split(',').any(|wanted| wanted == name))
-    };
-    let mut choices = Vec::new();
-    for step in ALL.iter().filter(|(name, ..)| is_wanted(name)) {
-        choices.extend((0..step.1).map(|_| step));
+/// Runs it at two sites.
+pub fn run_at_two_sites(params: &Params) -> Result<Measurement> {
+    live("lives-sites", params, false, true)
+}
+
+/// Runs it at two sites under libvirt.
+pub fn run_at_two_sites_under_libvirt(params: &Params) -> Result<Measurement> {
+    live("lives-sites-libvirt", params, true, true)
+}
+
+/// A step at one site, or one that may concern both.
+#[derive(Clone, Copy)]
+enum Choice {
+    Local(Step),
+    Wide(sites::Step),
+}
+
+/// The steps with their names, each as often as its weight says.
+fn choices(params: &Params, has_two_sites: bool) -> Result<Vec<(&'static str, Choice)>> {
+    let is_in = |list: &str, name: &str| list.split(',').any(|wanted| wanted == name);
+    let mut all = Vec::new();
+    for (name, weight, step) in ALL {
+        if !has_two_sites || is_in(AT_TWO_SITES, name) {
+            all.extend((0..weight).map(|_| (name, Choice::Local(step))));
+        }
     }
-    ensure!(is_wanted("create"), "--only needs the step `create`");
-    let mut lives = Lives::new(Site::boot(&world, has_libvirt)?, params.seed);
+    if has_two_sites {
+        for (name, weight, step) in sites::ALL {
+            all.extend((0..weight).map(|_| (name, Choice::Wide(step))));
+        }
+    }
+    all.retain(|(name, _)| params.only.as_ref().is_none_or(|only| is_in(only, name)));
+    ensure!(all.iter().any(|(name, _)| *name == "create"), "--only needs the step `create`");
+    Ok(all)
+}
+
+fn live(
+    name: &str,
+    params: &Params,
+    has_libvirt: bool,
+    has_two_sites: bool,
+) -> Result<Measurement> {
+    let steps = params.rounds.unwrap_or(if has_libvirt { LIBVIRT_STEPS } else { STEPS });
+    let choices = choices(params, has_two_sites)?;
+    let world_of = |name: &str| match &params.binary {
+        Some(binary) => World::with_binary(name, binary.clone()),
+        None => World::new(name, params.is_slice),
+    };
+    let mut worlds = vec![world_of(name)?];
+    if has_two_sites {
+        worlds.push(world_of(&format!("{name}-far"))?);
+    }
+    let mut all = Sites::default();
+    for (index, world) in (0..).zip(&worlds) {
+        let site = Site::boot(world, has_libvirt, worlds[..index].first())?;
+        let mut lives = Lives::new(site, params.seed + ((index as u64) << 32));
+        lives.last_number = (index as u64) << 24;
+        all.lives.push(lives);
+    }
     let mut taken = BTreeMap::<&str, u32>::new();
     let mut number = 0;
     // Most steps find nothing to do only while there is no VM.
     for _ in 0..steps * 100 {
-        let (name, _, step) = choices[lives.random.usize(..choices.len())];
-        lives.site.log(&format!("-- {name}"));
-        let done = step(&mut lives).and_then(|is_done| {
+        let (name, choice) = choices[all.lives[0].random.usize(..choices.len())];
+        let at = all.choose();
+        all.lives[at].site.log(&format!("-- {name}"));
+        let done = match choice {
+            Choice::Local(step) => step(&mut all.lives[at]),
+            Choice::Wide(step) => step(&mut all, at),
+        };
+        let done = done.and_then(|is_done| {
             if is_done {
-                lives.verify_files()?;
+                all.verify_files()?;
             }
             Ok(is_done)
         });
-        if done.with_context(|| lives.site.story(&format!("step {number}, {name}")))? {
+        if done.with_context(|| all.lives[0].site.story(&format!("step {number}, {name}")))? {
             *taken.entry(name).or_default() += 1;
             number += 1;
         }
@@ -118,11 +174,14 @@ fn live(name: &str, params: &Params, steps: u32, has_libvirt: bool) -> Result<Me
             break;
         }
     }
-    steps::finish(&mut lives).with_context(|| lives.site.story("the end"))?;
+    if let [lives] = &mut all.lives[..] {
+        steps::finish(lives).with_context(|| lives.site.story("the end"))?;
+    }
     println!("{taken:?}");
     let races = taken.get("race").unwrap_or(&0);
-    let measured = format!("{number} steps, with {} kills and {races} races", lives.site.kills);
-    drop(lives);
-    world.done();
+    let kills: u32 = all.lives.iter().map(|lives| lives.site.kills).sum();
+    let measured = format!("{number} steps, with {kills} kills and {races} races");
+    drop(all);
+    worlds.into_iter().for_each(World::done);
     Ok(Measurement { measured, bound: "no finding".into(), passed: number == steps })
 }

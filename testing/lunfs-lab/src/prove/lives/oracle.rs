@@ -13,6 +13,8 @@ use super::site::{Outcome, Site};
 use super::stand_in::{between, files_of};
 
 const NAMES: [&str; 7] = ["web", "db", "app", "mail", "dns", "shop", "wiki"];
+/// For two sites, whose old definitions and recovery points can have all others.
+const MORE_NAMES: [&str; 9] = ["n1", "n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
 const VMS_MAX: usize = 4;
 /// The share of commands that are killed.
 const KILLS: f64 = 0.25;
@@ -47,6 +49,14 @@ pub struct Backup {
     pub image: Option<Image>,
 }
 
+/// What the other site has of a VM.
+#[derive(Clone, Debug)]
+pub struct Point {
+    pub name: String,
+    pub image: Image,
+    pub should_run: bool,
+}
+
 /// A VM.
 #[derive(Clone, Debug, Default)]
 pub struct Vm {
@@ -59,6 +69,12 @@ pub struct Vm {
     /// That has an edit, and its timer has not run since.
     pub is_edited: bool,
     pub is_running: bool,
+    /// It was started, and no user has stopped it.
+    pub should_run: bool,
+    /// Its last recovery point.
+    pub point: Option<Point>,
+    /// A failover or a switch has brought it here.
+    pub has_come: bool,
     pub is_under_ha: bool,
     pub image: Image,
     pub snapshots: BTreeMap<String, Image>,
@@ -81,7 +97,13 @@ pub struct Lives<'w> {
     pub gone: Vec<Vm>,
     /// The number of backups in the repository.
     pub backups: usize,
-    last_number: u64,
+    /// The VMs that have left this site, by their UUIDs, with the names that they had here.
+    pub left: BTreeMap<String, String>,
+    /// The names that the other site needs.
+    pub reserved: Vec<String>,
+    /// The number of its VMs.
+    pub foreign: usize,
+    pub last_number: u64,
 }
 
 impl<'w> Lives<'w> {
@@ -94,6 +116,9 @@ impl<'w> Lives<'w> {
             orphans: Vec::new(),
             gone: Vec::new(),
             backups: 0,
+            left: BTreeMap::new(),
+            reserved: Vec::new(),
+            foreign: 0,
             last_number: 0,
         }
     }
@@ -117,12 +142,21 @@ impl<'w> Lives<'w> {
     /// A name that no VM has, also in the view of a machine that lacks the last edits.
     pub fn free_name(&mut self) -> Result<String> {
         (0..self.vms.len()).try_for_each(|index| self.settle(index))?;
-        let free = NAMES.iter().filter(|name| self.vms.iter().all(|vm| vm.name != **name));
-        Ok((*self.random.choice(Vec::from_iter(free)).context("no name is free")?).into())
+        let mut taken = self.names();
+        taken.extend(self.reserved.iter().chain(self.left.values()).cloned());
+        let is_free = |name: &&str| taken.iter().all(|other| other != name);
+        let usual = self.random.choice(Vec::from_iter(NAMES.into_iter().filter(is_free)));
+        Ok(usual.or(MORE_NAMES.into_iter().find(is_free)).context("no name is free")?.into())
+    }
+
+    /// The names of its VMs, also those that a failover would give them.
+    pub fn names(&self) -> Vec<String> {
+        let of_points = self.vms.iter().filter_map(|vm| vm.point.as_ref()).map(|it| &it.name);
+        self.vms.iter().map(|vm| &vm.name).chain(of_points).cloned().collect()
     }
 
     pub fn is_full(&self) -> bool {
-        self.vms.len() >= VMS_MAX
+        self.vms.len() + self.foreign >= VMS_MAX
     }
 
     /// Waits for the timer of a machine.
@@ -206,7 +240,7 @@ impl<'w> Lives<'w> {
             let on_mount = ["/run/lunfs-disks", "/run/lunfs-vhost"].map(|it| path.strip_prefix(it));
             file.path = on_mount.into_iter().flatten().next().unwrap_or(&path).into();
         }
-        self.verify_files()
+        self.verify_files_of(&self.vms[index])
     }
 
     /// Changes the definition that a machine has under a name.
@@ -229,14 +263,17 @@ impl<'w> Lives<'w> {
     }
 
     /// No file of a VM has changed or gone.
-    pub fn verify_files(&self) -> Result<()> {
-        for vm in &self.vms {
-            for File { path, tag, .. } in vm.image.files.values().chain(vm.detached.values()) {
-                let found = self.site.tag(vm.home, path).with_context(|| vm.name.clone())?;
-                ensure!(found == *tag, "{path} of {} has the tag {found}, not {tag}", vm.name);
-            }
+    fn verify_files_of(&self, vm: &Vm) -> Result<()> {
+        for File { path, tag, .. } in vm.image.files.values().chain(vm.detached.values()) {
+            let found = self.site.tag(vm.home, path).with_context(|| vm.name.clone())?;
+            ensure!(found == *tag, "{path} of {} has the tag {found}, not {tag}", vm.name);
         }
         Ok(())
+    }
+
+    /// The same for all VMs.
+    pub fn verify_files(&self) -> Result<()> {
+        self.vms.iter().try_for_each(|vm| self.verify_files_of(vm))
     }
 }
 

@@ -1,9 +1,9 @@
-//! Two machines with three volumes, whose own files outlast a crash.
+//! Two machines with two volumes, whose own files outlast a crash.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -18,7 +18,8 @@ use crate::prove::ha::machine::Machine;
 use crate::prove::wait_until;
 use crate::prove::world::World;
 
-const NAMES: [&str; 2] = ["m1", "m2"];
+/// The machines of each site.
+pub const NAMES: [[&str; 2]; 2] = [["m1", "m2"], ["m3", "m4"]];
 const TAG_LEN: usize = 32;
 /// The lines of the log that a finding shows.
 const STORY_MAX: usize = 40;
@@ -33,6 +34,13 @@ mkdir -p /var/lib/lunfs /var/lib/libvirt/qemu/nvram"#;
 const STAND_IN: &str = r#"mkdir -p /run/etc /run/work /run/libvirt/qemu /run/lunfs-disks
 mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/work /etc
 ln -s $lab /run/bin/virsh"#;
+
+/// Stands for ssh. `$0.d` has the process of each machine that is up, and `cut` while no link is.
+const SSH: &str = r#"#!/bin/sh
+while [ "$1" != -- ]; do shift; done
+dir=$(readlink "$0").d
+[ -e $dir/$2 ] && [ ! -e $dir/cut ] || { echo "ssh: no route to $2" >&2; exit 255; }
+exec nsenter --mount --uts --target $(cat $dir/$2) sh -c "$3""#;
 
 /// How a command has ended.
 pub struct Outcome {
@@ -58,27 +66,37 @@ pub struct Site<'w> {
     pub kills: u32,
     /// The packages of libvirt, unless the stand-in takes its place.
     tree: Option<PathBuf>,
+    /// Those of its machines.
+    pub names: [&'static str; 2],
     machines: Vec<Machine>,
+    /// The directory of the first site, which has the log and the link of all.
+    shared: PathBuf,
     log: File,
     /// How long each command of lunfs has last taken.
     took: BTreeMap<String, Duration>,
 }
 
 impl<'w> Site<'w> {
-    /// Formats the further volumes, and boots both machines.
-    pub fn boot(world: &'w World, has_libvirt: bool) -> Result<Site<'w>> {
-        for image in ["ds2.img", "ds3.img"] {
-            let mut format = world.lunfs(["format", "--slots", "64", "--size", "1G"]);
+    /// Formats the volumes, and boots both machines: of the first site, or else of a second one.
+    pub fn boot(world: &'w World, has_libvirt: bool, first: Option<&World>) -> Result<Site<'w>> {
+        for image in ["volume.img", "ds2.img"] {
+            let mut format = world.lunfs(["format", "--slots", "64", "--size", "2G"]);
             shell::output(format.arg(world.path(image)))?;
         }
+        let shared = first.unwrap_or(world).path("");
+        fs::create_dir_all(shared.join("ssh.d"))?;
+        fs::write(shared.join("ssh"), SSH)?;
+        fs::set_permissions(shared.join("ssh"), Permissions::from_mode(0o755))?;
         // A firmware that only halts.
         fs::write(world.path("code.fd"), [0xf4; 64 << 10])?;
         fs::write(world.path("vars.fd"), [0; 64 << 10])?;
         let tree = if has_libvirt { Some(libvirt::packages()?) } else { None };
-        let log = File::create(world.path("logs/lives"))?;
+        let log = File::options().create(true).append(true).open(shared.join("logs/lives"))?;
+        let names = NAMES[usize::from(first.is_some())];
+        let took = BTreeMap::new();
         let mut site =
-            Site { world, kills: 0, tree, machines: Vec::new(), log, took: BTreeMap::new() };
-        site.machines = vec![site.boot_machine(0)?, site.boot_machine(1)?];
+            Site { world, kills: 0, tree, names, machines: Vec::new(), shared, log, took };
+        site.power_on()?;
         // The key of the tests takes no time to open.
         let cheap = root().join("crates/lunfs/tests/backup/empty-repository");
         site.must(
@@ -90,7 +108,9 @@ impl<'w> Site<'w> {
 
     fn boot_machine(&self, at: usize) -> Result<Machine> {
         let machine = match &self.tree {
-            Some(tree) => libvirt::boot_without_agent(self.world, NAMES[at], tree, "root", KEPT)?,
+            Some(tree) => {
+                libvirt::boot_without_agent(self.world, self.names[at], tree, "root", KEPT)?
+            }
             None => {
                 let hooks = root().join("packaging/etc/libvirt");
                 let setup = format!(
@@ -98,10 +118,46 @@ impl<'w> Site<'w> {
                     std::env::current_exe()?.display(),
                     hooks.display()
                 );
-                Machine::boot(self.world, NAMES[at], &setup)?
+                Machine::boot(self.world, self.names[at], &setup)?
             }
         };
-        machine.with_further_volumes()
+        let name = machine.name;
+        machine.run(&format!(
+            "ln -s {}ssh /run/bin/ssh; mkdir /run/ds2
+            lunfs mount ds2.img /run/ds2 --host {name} --log logs/{name}-2.jsonl",
+            self.shared.display()
+        ))?;
+        fs::write(self.shared.join("ssh.d").join(name), machine.pid().to_string())?;
+        Ok(machine)
+    }
+
+    /// Boots both machines.
+    pub fn power_on(&mut self) -> Result<()> {
+        self.machines = vec![self.boot_machine(0)?, self.boot_machine(1)?];
+        Ok(())
+    }
+
+    /// Cuts the power of both.
+    pub fn power_off(&mut self) -> Result<()> {
+        self.log(&format!("{:?} lose their power", self.names));
+        for mut machine in self.machines.drain(..) {
+            fs::remove_file(self.shared.join("ssh.d").join(machine.name))?;
+            machine.kill()?;
+        }
+        Ok(())
+    }
+
+    /// Cuts the link between the sites, or mends it.
+    pub fn set_link(&self, is_up: bool) -> Result<()> {
+        self.log(if is_up { "the link is up" } else { "the link is down" });
+        let cut = self.shared.join("ssh.d/cut");
+        Ok(if is_up { fs::remove_file(cut) } else { fs::write(cut, "") }?)
+    }
+
+    /// Waits for the requests that a killed command of the other site has sent.
+    pub fn wait_for_requests(&self) -> Result<()> {
+        let is_idle = |machine: &Machine| machine.signal("replicate --serve", Signal::CONT) == 0;
+        wait_until("its requests", || Ok(self.machines.iter().all(is_idle))).map(drop)
     }
 
     /// Whether its guests are real.
@@ -111,10 +167,10 @@ impl<'w> Site<'w> {
 
     /// Cuts the power of a machine, and boots it again: with `burns`, as a new one of its name.
     pub fn crash(&mut self, at: usize, burns: bool) -> Result<()> {
-        self.log(&format!("{} {}", NAMES[at], if burns { "burns" } else { "crashes" }));
+        self.log(&format!("{} {}", self.names[at], if burns { "burns" } else { "crashes" }));
         self.machines[at].kill()?;
         if burns {
-            fs::remove_dir_all(self.world.path(&format!("kept/{}", NAMES[at])))?;
+            fs::remove_dir_all(self.world.path(&format!("kept/{}", self.names[at])))?;
         }
         self.machines[at] = self.boot_machine(at)?;
         Ok(())
@@ -132,7 +188,7 @@ impl<'w> Site<'w> {
 
     /// The end of the log, and then where a finding was made.
     pub fn story(&self, place: &str) -> String {
-        let all = fs::read_to_string(self.world.path("logs/lives")).unwrap_or_default();
+        let all = fs::read_to_string(self.shared.join("logs/lives")).unwrap_or_default();
         let lines = Vec::from_iter(all.lines().filter(|line| !line.starts_with("--")));
         format!("{}\n{place}", lines[lines.len().saturating_sub(STORY_MAX)..].join("\n"))
     }
@@ -144,7 +200,7 @@ impl<'w> Site<'w> {
         sh.arg(self.world.path(""));
         let mut command = self.machines[at].enter(&sh);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        Ok(Begun { child: command.spawn()?, line: format!("{}# {line}", NAMES[at]) })
+        Ok(Begun { child: command.spawn()?, line: format!("{}# {line}", self.names[at]) })
     }
 
     /// Waits for it. A panic is a finding.
@@ -211,7 +267,7 @@ impl<'w> Site<'w> {
         let root = File::open(format!("/proc/{}/root", self.machines[at].pid()))?;
         let file =
             openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT);
-        Ok(file.with_context(|| format!("cannot open {path} on {}", NAMES[at]))?.into())
+        Ok(file.with_context(|| format!("cannot open {path} on {}", self.names[at]))?.into())
     }
 
     /// Whether a machine has a file.

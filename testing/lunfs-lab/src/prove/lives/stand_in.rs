@@ -312,6 +312,7 @@ fn virsh(words: &[String]) -> Result<()> {
         ("dominfo" | "suspend" | "resume", []) => {}
         ("start", []) => domain.start()?,
         ("destroy", []) => domain.stop("destroyed")?,
+        ("shutdown", []) => domain.stop("shutdown")?,
         ("managedsave", []) => domain.stop("saved")?,
         ("managedsave-remove", []) => fs::remove_file(domain.saved())?,
         ("undefine", []) => {

@@ -112,6 +112,7 @@ pub fn note_start(lives: &mut Lives<'_>, index: usize, at: usize) -> Result<()> 
     let vm = &mut lives.vms[index];
     vm.home = at;
     vm.is_running = true;
+    vm.should_run = true;
     vm.is_defined = true;
     vm.is_edited = false;
     lives.observe(index, "")
@@ -136,8 +137,17 @@ pub fn stop_vm(lives: &mut Lives<'_>, index: usize) -> Result<()> {
         wait_until("the release of its lock", is_free)?;
     }
     lives.vms[index].is_running = false;
+    lives.vms[index].should_run = false;
     lives.vms[index].is_edited = false;
     lives.write(index)
+}
+
+/// Leaves a VM stopped by its user, whatever it has done.
+pub fn start_and_stop(lives: &mut Lives<'_>, index: usize) -> Result<()> {
+    if !lives.vms[index].is_running {
+        start_on(lives, index, lives.vms[index].home)?;
+    }
+    stop_vm(lives, index)
 }
 
 pub fn stop(lives: &mut Lives<'_>) -> Result<bool> {
@@ -381,7 +391,7 @@ pub fn move_disk(lives: &mut Lives<'_>) -> Result<bool> {
     let at = lives.machine_for(index)?;
     let path = lives.vms[index].image.files["vda"].path.clone();
     let old = lives.site.must(at, &format!("readlink -f {path}"))?;
-    let volume = if old.starts_with("/run/ds2/") { "ds3" } else { "ds2" };
+    let volume = if old.starts_with("/run/ds2/") { "ds1" } else { "ds2" };
     let line = format!("lunfs disk move {} /run/{volume}/{}.raw", old.trim(), lives.number());
     lives.site.must(at, &line).map(|_| true)
 }
@@ -404,7 +414,14 @@ pub fn list(lives: &mut Lives<'_>) -> Result<bool> {
         let state = if row["ha"] == true { Some("HA") } else { row["state"].as_str() };
         format!("{} {}", row["name"], state.unwrap_or_default())
     };
-    let found = Vec::from_iter(listed["vms"].as_array().into_iter().flatten().map(describe));
+    let found = Vec::from_iter(
+        listed["vms"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|row| row["state"] != "elsewhere")
+            .map(describe),
+    );
     let describe = |vm: &Vm| {
         let state = if vm.is_running { "running" } else { "stopped" };
         format!("{:?} {}", vm.name, if vm.is_under_ha { "HA" } else { state })

@@ -10,7 +10,7 @@ use lunfs_client::wait::poll;
 use lunfs_rules::advice;
 use lunfs_rules::ha::records::{Catalog, Table, Wanted};
 use lunfs_vm::libvirt::{Domain, Xml};
-use lunfs_vm::records::Registry;
+use lunfs_vm::records::{Registry, residence};
 
 use super::add::{ensure_not_moving, ensure_unique};
 use super::scope::points_of;
@@ -142,8 +142,9 @@ pub fn prepare_start(site: &Site, name: &str, is_forced: bool) -> Result<()> {
     if !table::get(&mut site.table()?, name)?.is_domain || !is_lock_free(site, name)? {
         return Ok(());
     }
-    // This machine may have an edit, and no agent that has stored it.
     let domain = Domain { name: name.into(), uuid: site.read::<Definition>(name)?.uuid() };
+    residence::ensure_has_not_left(&Registry::open()?, &domain.uuid)?;
+    // This machine may have an edit, and no agent that has stored it.
     let Some(why) = merge::update_idle(site, &domain)?.refusal(name) else { return Ok(()) };
     require!(is_forced, Failed, "{name} is not started: {why}");
     site.records()?.update(name, |stored: &mut Definition| Ok(stored.doubt.take())).map(drop)

@@ -22,7 +22,7 @@ use crate::site::Site;
 use crate::storage::Volumes;
 use crate::table::{Definition, lock_of};
 use crate::ticket::{Fact, Target, Ticket};
-use crate::{domains, merge, reaper, snapshots};
+use crate::{domains, merge, reaper, snapshots, vm_records};
 
 /// A workload, as a job needs it.
 pub struct Work<'s> {
@@ -130,6 +130,7 @@ impl<'s> Work<'s> {
         start_domain(domain, &stored).map_err(|error| {
             probe::libvirt_fault()
                 .or_else(obstacle)
+                .or_else(|| vm_records::site_obstacle(&domain.uuid))
                 .or_else(|| inactive_pool(&needs))
                 .map_or_else(|| failure(error), Failure::NotReady)
         })

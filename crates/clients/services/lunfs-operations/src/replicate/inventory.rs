@@ -94,9 +94,13 @@ pub fn take(dir: Option<&Path>) -> Result<Inventory> {
     let replicas = members.iter().filter(|member| member.state == State::Replica);
     let followed = BTreeSet::from_iter(replicas.map(|member| member.lineage.clone()));
     members.retain(|member| member.state != State::Promoted || !followed.contains(&member.lineage));
-    let names = BTreeSet::from_iter(members.iter().filter_map(|member| member.head.vm.clone()));
+    let mut heads = Vec::from_iter(members.iter().map(|member| &member.head));
+    heads.sort_by_key(|head| head.number);
+    // Each VM has the name of its last point.
+    let names = heads.iter().filter_map(|head| head.vm.clone()).map(|vm| (vm.identity(), vm));
+    let names = BTreeSet::from_iter(BTreeMap::from_iter(names).into_values());
     let standby = |vm: VmName| {
-        let is_own = |member: &&Member| member.head.vm.as_ref() == Some(&vm);
+        let is_own = |member: &&Member| member.head.is_of(&vm);
         let others = members.iter().filter(|member| !is_own(member));
         let others = others.map(|member| member.disk.clone()).collect();
         Standby { members: members.iter().filter(is_own).cloned().collect(), others, vm }
@@ -105,13 +109,34 @@ pub fn take(dir: Option<&Path>) -> Result<Inventory> {
 }
 
 impl Inventory {
+    /// Whether another VM has got its name: after its deletion, or after its last point.
+    pub fn is_replaced(&self, old: &Standby) -> Result<bool> {
+        for other in self.vms.iter().filter(|it| it.vm.name == old.vm.name && it.vm != old.vm) {
+            let is_later = match (old.is_deleted(), other.is_deleted()) {
+                (true, false) => true,
+                (false, true) => false,
+                _ => !old.is_promoted()? && old.times()?.last() < other.times()?.first(),
+            };
+            if is_later {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// The only VM with this name, ID or UUID.
     pub fn named(&self, word: &str) -> Result<&Standby> {
         let by_id = word.parse().ok().map(proxmox::name_of);
         let is_named = |Standby { vm, .. }: &&Standby| {
             vm.name == word || by_id.as_ref() == Some(&vm.name) || vm.uuid.as_deref() == Some(word)
         };
-        match Vec::from_iter(self.vms.iter().filter(is_named))[..] {
+        let mut found = Vec::new();
+        for standby in self.vms.iter().filter(is_named) {
+            if standby.vm.uuid.as_deref() == Some(word) || !self.is_replaced(standby)? {
+                found.push(standby);
+            }
+        }
+        match found[..] {
             [only] => Ok(only),
             [] => refuse!(
                 NotFound,
@@ -135,6 +160,25 @@ impl Standby {
             members: self.members.iter().map(now).collect::<Result<_>>()?,
             ..self.clone()
         })
+    }
+
+    /// Its disks, also those that it has lost.
+    pub fn disks(&self) -> Vec<Disk> {
+        self.members.iter().map(|member| member.disk.clone()).collect()
+    }
+
+    /// Whether the sender has deleted it after its last point.
+    pub fn is_deleted(&self) -> bool {
+        let Member { state, head, .. } = self.newest();
+        *state == State::Replica && head.is_deleted
+    }
+
+    /// The times of the points that it has under its present name, by the sender's clocks.
+    fn times(&self) -> Result<BTreeSet<u64>> {
+        let all = points::in_order(&self.newest().disk)?.into_iter();
+        let own =
+            all.filter(|(_, it)| it.as_ref().is_some_and(|it| it.vm.as_ref() == Some(&self.vm)));
+        Ok(own.map(|(version, _)| version.created_ms()).collect())
     }
 
     fn waiting(&self) -> impl Iterator<Item = &Member> {
@@ -171,7 +215,7 @@ impl Standby {
         let mut all = BTreeMap::new();
         let newest = self.newest().head.number;
         // One beyond all heads may lack records.
-        let is_own = |point: &Point| point.vm.as_ref() == Some(&self.vm) && point.number <= newest;
+        let is_own = |point: &Point| point.is_of(&self.vm) && point.number <= newest;
         for Member { disk, .. } in &self.members {
             let points = points::in_order(disk)?.into_iter().filter_map(|(_, point)| point);
             all.extend(

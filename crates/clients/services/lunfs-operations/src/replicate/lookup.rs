@@ -19,6 +19,7 @@ use lunfs_paths::series;
 use lunfs_sys::text::{decode, encode};
 
 use super::site::{Replica, Request};
+use super::sites::is_replica;
 use crate::placement;
 
 /// The most replicas whose disks have had the same path.
@@ -95,10 +96,6 @@ fn existing(path: &Path) -> Result<Option<Disk>> {
         }
     }
     Ok(None)
-}
-
-fn is_replica(disk: &Disk) -> Result<bool> {
-    Ok(disk.history()?.role.is_some_and(|role| role.kind == RoleKind::Replica))
 }
 
 fn has_lineage(disk: &Disk, wanted: &Replica) -> Result<bool> {
@@ -194,14 +191,15 @@ impl Lookup<'_> {
         refuse!(Failed, "its replica {shown} has just been moved; repeat the command")
     }
 
-    /// The name for a disk that has no replica. That of a VM avoids the replicas of other disks.
+    /// The name for a disk that has no replica. That of a VM avoids all unrelated files.
     fn first_usable(&self, below: &Path, wanted: &Replica) -> Result<PathBuf> {
         let Request { is_vm, has_new_source, .. } = *self.request;
         let others = (2..NAMESAKES_MAX).map(|number| with_suffix(below, &number.to_string()));
         for name in [below.into()].into_iter().chain(others) {
             let is_of_other = match existing(&self.path.join(&name))? {
-                Some(disk) => !has_new_source && is_replica(&disk)? && !has_lineage(&disk, wanted)?,
-                None => false,
+                Some(disk) if has_new_source && is_replica(&disk)? => false,
+                Some(disk) => !has_lineage(&disk, wanted)?,
+                None => lunfs_vm::existing(&self.path.join(&name))?.is_some(),
             };
             if !is_vm || !is_of_other && !self.taken.contains(&encode(&name)) {
                 return Ok(name);

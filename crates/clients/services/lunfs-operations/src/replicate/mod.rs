@@ -1,25 +1,29 @@
-//! `lunfs replicate`, `lunfs vm failover` and `lunfs vm switch`.
+//! `lunfs replicate` and `lunfs vm switch`, and what a failover does.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `plan` | which snapshots are resumed, kept and deleted. No I/O |
 //! | `site` | the requests to the other site |
+//! | [`sites`], `answer` | what a site asks and tells about where a VM lives; what the other says |
+//! | `resident` | the record of a VM that is being sent |
 //! | `lookup`, `numbering`, `serve` | the replicas of a request; the number of a point; the reply |
 //! | `sender`, `schedule` | sending one subject; the order of all subjects of a run |
 //! | `inventory` | the VMs that have replicas here, and their recovery points |
-//! | `failover`, `rehearsal`, `switch` | taking a VM over; a test of that; handing a VM over |
+//! | `takeover`, `switch` | taking a VM over; handing a VM over |
 
-pub mod failover;
-mod inventory;
-mod lookup;
+mod answer;
+pub mod inventory;
+pub mod lookup;
 mod numbering;
 mod plan;
-mod rehearsal;
+mod resident;
 mod schedule;
 mod sender;
 mod serve;
 mod site;
+pub mod sites;
 pub mod switch;
+pub mod takeover;
 
 use anyhow::Result;
 use lunfs_cli::replicate::Replicate;
@@ -30,7 +34,17 @@ use lunfs_mover::snapshots::{self, Leaving, Mode};
 
 /// Runs `lunfs replicate`.
 pub fn run(options: &Replicate, json: bool) -> Result<()> {
-    options.to.as_ref().map_or_else(serve::run, |to| schedule::run(options, to, json))
+    if options.serve {
+        return serve::run();
+    }
+    if options.selection.disks.is_empty() {
+        schedule::prepare();
+    }
+    let rows = match &options.to {
+        Some(to) => schedule::send(options, to, json)?,
+        None => schedule::send_back(options, json)?,
+    };
+    schedule::report(rows, json)
 }
 
 /// Deletes snapshots of replication. A failure is a warning, and the next run tries again: one may

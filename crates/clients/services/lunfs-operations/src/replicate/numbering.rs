@@ -32,7 +32,7 @@ fn counted(dir: &Path, name: &[u8]) -> Result<Option<u64>> {
 pub fn reserve(request: &Request, replicas: &[Disk], vm: &VmName) -> Result<u64> {
     let path = PathBuf::from(decode(&request.dir));
     let Target::Directory(dir) = resolve::target(&path)? else { unreachable!("it has replicas") };
-    let name = [COUNTER_XATTR, digest(&serde_json::to_string(vm)?).as_bytes()].concat();
+    let name = [COUNTER_XATTR, digest(&serde_json::to_string(&vm.identity())?).as_bytes()].concat();
     let mut counter = None;
     for part in &dir.parts {
         counter = counter.max(counted(&part.path, &name)?);
@@ -45,7 +45,7 @@ pub fn reserve(request: &Request, replicas: &[Disk], vm: &VmName) -> Result<u64>
     // The directory has not counted the points that this site has sent, nor those of another one.
     if own.is_none() || counter.is_none() {
         let all = lookup::examine(lookup::disks_below(Some(&path))?, points::last).found;
-        let of_vm = all.iter().filter(|(_, point)| point.vm.as_ref() == Some(vm));
+        let of_vm = all.iter().filter(|(_, point)| point.is_of(vm));
         last = of_vm.map(|(_, point)| point.number).fold(last, u64::max);
     }
     // Before the point: a crash in between only skips a number.

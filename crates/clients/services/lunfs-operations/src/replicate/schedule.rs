@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use lunfs_api::watchlist::{self, Routine};
-use lunfs_cli::replicate::{Destination, Replicate};
+use lunfs_cli::replicate::{Destination, Link, Replicate};
+use lunfs_cli::selection::Selection;
+use lunfs_cli::transfer::Rate;
 use lunfs_cli::vm_output::{Replicated, ReplicatedSubject};
 use lunfs_client::failure::require;
 use lunfs_client::terminal::out::{self, errln, outln};
@@ -17,10 +19,15 @@ use lunfs_client::terminal::size::Size;
 use lunfs_client::terminal::time;
 use lunfs_disks::expected::{Expectations, Limit, REPLICA_AGE_MAX};
 use lunfs_mover::traits;
+use lunfs_rules::residence::Route;
 use lunfs_sys::now_ms;
+use lunfs_vm::proxmox;
+use lunfs_vm::records::{Registry, upkeep};
 
-use super::sender::{Policy, Sender};
-use crate::subjects::{Subject, Subjects};
+use super::resident::Policy;
+use super::sender::Sender;
+use super::sites;
+use crate::subjects::{Subject, Subjects, is_skipped, live_records};
 
 /// The least time between two rounds.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -28,8 +35,51 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A subject whose attempt has begun, with the key of its expectation.
 type Begun = (Subject, watchlist::Subject);
 
+/// Stores what this machine knows of its VMs, since their records decide which machine sends each.
+pub fn prepare() {
+    // A VM whose record cannot be written is still sent, and the timer reports the error.
+    if let (true, Ok(registry)) = (rustix::process::geteuid().is_root(), Registry::open()) {
+        drop(upkeep::publish(&registry));
+        drop(sites::tell_deletions(&registry));
+    }
+}
+
+/// Sends each VM of this machine that has come from another site to that.
+pub fn send_back(options: &Replicate, json: bool) -> Result<Vec<ReplicatedSubject>> {
+    let mut rows = Vec::new();
+    let mut routes: Vec<(Route, Selection)> = Vec::new();
+    for entry in live_records()?.iter().filter(|it| !is_skipped(it, &Routine::Replication)) {
+        let Some(route) = &entry.record.residence.back else { continue };
+        let index = routes.iter().position(|(known, _)| known == route).unwrap_or_else(|| {
+            routes.push((
+                route.clone(),
+                Selection { except: options.selection.except.clone(), ..Selection::default() },
+            ));
+            routes.len() - 1
+        });
+        let (_, selection) = &mut routes[index];
+        match proxmox::vmid_in(&entry.record.vm.name) {
+            Some(vmid) => selection.vmid.push(vmid),
+            None => selection.domain.push(entry.record.vm.name.clone()),
+        }
+    }
+    for (Route { to, ssh, keep, rate, .. }, selection) in routes {
+        let link = Link { keep, ssh, rate: Rate { limit: rate } };
+        rows.extend(send(
+            &Replicate { selection, to: None, link, ..*options },
+            &to.parse()?,
+            json,
+        )?);
+    }
+    Ok(rows)
+}
+
 /// Replicates each subject, even if another one fails.
-pub fn run(options: &Replicate, destination: &Destination, json: bool) -> Result<()> {
+pub fn send(
+    options: &Replicate,
+    destination: &Destination,
+    json: bool,
+) -> Result<Vec<ReplicatedSubject>> {
     let policy = Policy {
         destination,
         link: &options.link,
@@ -37,9 +87,10 @@ pub fn run(options: &Replicate, destination: &Destination, json: bool) -> Result
         age_max: options.monitor,
         has_new_source: options.new_source,
         is_switch: false,
+        is_back: options.back,
         sends_only_changes: false,
     };
-    let rows = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let (queue, queued) = channel::<Begun>();
         let (report, reports) = channel();
         scope.spawn(move || {
@@ -52,7 +103,11 @@ pub fn run(options: &Replicate, destination: &Destination, json: bool) -> Result
         let rows = Vec::new();
         let set_aside = BTreeSet::new();
         Run { options, policy, json, queue, reports, copies: 0, set_aside, rows }.all()
-    })?;
+    })
+}
+
+/// Prints the results of a run as JSON, and fails if one has.
+pub fn report(rows: Vec<ReplicatedSubject>, json: bool) -> Result<()> {
     let failed = rows.iter().filter(|row| row.error.is_some()).count();
     let all = rows.len();
     if json {

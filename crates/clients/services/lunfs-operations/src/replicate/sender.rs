@@ -6,50 +6,31 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_api::transfer::Version;
-use lunfs_cli::replicate::{Destination, Link};
 use lunfs_cli::vm_output::ReplicatedSubject;
 use lunfs_client::disk::Disk;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::terminal::out::errln;
 use lunfs_client::terminal::time;
-use lunfs_format::xattr::ORIGINAL_XATTR;
 use lunfs_mover::plan::{REPLICATED, State, digest, id_of};
 use lunfs_mover::points::{self, NewPoint};
 use lunfs_mover::send::{SendRequest, send};
-use lunfs_mover::{job, pairs, traits};
+use lunfs_mover::{job, traits};
 use lunfs_rules::disk_state::Operation;
+use lunfs_rules::residence::SentRecord;
 
 use super::delete_old;
 use super::plan::{self, Arrived, Snapshots};
+use super::resident::Policy;
+use super::resident::Resident;
 use super::site::{Action, Replica, Reply, Request, Site};
 use crate::daemons::{Daemons, RESTARTS_MAX};
 use crate::saved_vm::SavedVm;
 use crate::source::Source;
 use crate::stored::Definition;
 use crate::subjects::{Subject, machine_name};
-
-/// How subjects are sent.
-#[derive(Clone, Copy)]
-pub struct Policy<'a> {
-    /// The other site.
-    pub destination: &'a Destination,
-    /// The way there, and what it keeps.
-    pub link: &'a Link,
-    /// The snapshots that each original keeps.
-    pub kept_here: usize,
-    /// The age above which a replica is overdue.
-    pub age_max: Option<Duration>,
-    /// Other disks have replaced the originals.
-    pub has_new_source: bool,
-    /// The disks will become replicas, and those of the other site take their place.
-    pub is_switch: bool,
-    /// Leave a subject alone if one of its disks needs a whole copy.
-    pub sends_only_changes: bool,
-}
 
 /// The disks of a subject, and their replicas.
 pub struct Pairs {
@@ -58,6 +39,8 @@ pub struct Pairs {
     replicas: Vec<Replica>,
     /// What each replica has, as last asked.
     states: Vec<State>,
+    /// Their VM, if that has a record.
+    pub resident: Option<Resident>,
 }
 
 /// A recovery point that has arrived.
@@ -78,19 +61,8 @@ pub struct Sender<'a> {
     mover: job::Options,
     /// The disk of each replica so far.
     taken: BTreeMap<String, String>,
-}
-
-/// At first, the path of a replica below its directory is that of the disk on its volume.
-fn replica_of(disk: &Disk) -> Result<Replica> {
-    let original = disk.xattr(ORIGINAL_XATTR)?.map(|path| String::from_utf8_lossy(&path).into());
-    Ok(Replica {
-        name: disk.path(),
-        disk: disk.shown(),
-        lineage: disk.ensure_lineage()?,
-        original,
-        id: disk.history()?.id,
-        claim: pairs::claim(disk)?,
-    })
+    /// A switch has shut the present subject down.
+    pub was_running: bool,
 }
 
 impl Pairs {
@@ -106,11 +78,17 @@ impl Pairs {
     }
 
     /// Records a new snapshot here, for its order and for a later run that has to finish it.
-    fn record(&self, snapshot: &str, definition: Option<Definition>) -> Result<()> {
+    fn record(
+        &self,
+        snapshot: &str,
+        definition: Option<Definition>,
+        record: Option<SentRecord>,
+    ) -> Result<()> {
         let vm = definition.map(|definition| SavedVm {
             definition,
             disks: self.source.names.clone(),
             is_frozen: false,
+            record,
         });
         let new = NewPoint {
             snapshot,
@@ -144,6 +122,7 @@ impl<'a> Sender<'a> {
             daemons,
             mover: job::Options { makes_way, ..policy.link.rate.options() },
             taken: BTreeMap::new(),
+            was_running: false,
         }
     }
 
@@ -176,14 +155,16 @@ impl<'a> Sender<'a> {
             kept: self.policy.link.keep.into(),
             is_vm: pairs.source.vm.is_some(),
             has_new_source: self.policy.has_new_source,
-            demotes_outdated: self.policy.is_switch,
+            demotes_outdated: pairs.source.vm.is_some(),
+            news: None,
         }
     }
 
     fn attempt(&mut self, source: Source, row: &mut ReplicatedSubject) -> Result<Option<Sent>> {
         source.disks.iter().try_for_each(|disk| disk.check(Operation::Snapshot))?;
-        let replicas = source.disks.iter().map(replica_of).collect::<Result<_>>()?;
-        let mut pairs = Pairs { source, replicas, states: Vec::new() };
+        let replicas = source.disks.iter().map(Replica::of).collect::<Result<_>>()?;
+        let resident = Resident::of(&source)?;
+        let mut pairs = Pairs { source, replicas, states: Vec::new(), resident };
         let unfinished = self.tidy(&mut pairs, row)?;
         if self.policy.sends_only_changes && pairs.needs_whole_copy()? {
             return Ok(None);
@@ -200,10 +181,15 @@ impl<'a> Sender<'a> {
         let disks = pairs.source.disks.clone();
         // A disk that is allocated again no longer equals its snapshot, which a switch checks.
         let thick = if self.policy.is_switch { &[] } else { &disks[..] };
+        let record = pairs.resident.as_ref().map(|vm| vm.sent_record(&pairs.source, self.policy));
+        let record = record.transpose()?.map(|record| SentRecord {
+            should_run: record.should_run || self.was_running,
+            ..record
+        });
         let mut stuck = None;
         let sent = pairs.source.snapshot(&Vec::from_iter(&disks), &name).and_then(|instant| {
             stuck = instant.stuck.inspect(|why| errln!("{why:#}"));
-            pairs.record(&name, instant.definition)?;
+            pairs.record(&name, instant.definition, record)?;
             thick.iter().for_each(|disk| drop(traits::stay_thick(disk)));
             self.stream(&pairs, &name, row)?;
             row.point = self.conclude(&pairs, &name)?;
@@ -220,8 +206,12 @@ impl<'a> Sender<'a> {
 
     /// Asks where the replicas are, and what they have.
     fn survey(&mut self, pairs: &mut Pairs, row: &mut ReplicatedSubject) -> Result<()> {
-        let request = self.request(pairs, &pairs.replicas, Action::State);
-        let Reply { states, names, paths, .. } = self.site.states(&request)?;
+        let mut request = self.request(pairs, &pairs.replicas, Action::State);
+        request.news = pairs.resident.as_ref().map(|vm| vm.news.clone());
+        let reply = self.site.states(&request)?;
+        // Before any point: after a crash in between, the VM would start without asking.
+        pairs.resident.iter().try_for_each(|vm| vm.hear(self.policy, &reply))?;
+        let Reply { states, names, paths, .. } = reply;
         pairs.states = states.iter().map(|state| state.parse()).collect::<Result<_>>()?;
         pairs.replicas.iter_mut().zip(names).for_each(|(replica, name)| replica.name = name);
         for (Replica { disk, .. }, place) in pairs.replicas.iter().zip(&paths) {
@@ -305,7 +295,7 @@ impl<'a> Sender<'a> {
 
     /// Returns the number of the new recovery point.
     fn conclude(&mut self, pairs: &Pairs, snapshot: &str) -> Result<Option<u64>> {
-        let vm = SavedVm::of_point(&pairs.source.disks[0], snapshot)?;
+        let vm = SavedVm::of_point(&pairs.source.disks[0], snapshot)?.map(Box::new);
         let kept = self.policy.link.keep.into();
         Ok(self.ask(pairs, Action::Conclude { snapshot: snapshot.into(), kept, vm })?.point)
     }

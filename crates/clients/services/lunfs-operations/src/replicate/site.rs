@@ -11,8 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use lunfs_cli::replicate::Destination;
+use lunfs_client::disk::Disk;
 use lunfs_client::failure::{io_kind_of, refusal};
 use lunfs_client::terminal::out::errln;
+use lunfs_format::xattr::ORIGINAL_XATTR;
+use lunfs_mover::pairs;
+use lunfs_mover::points::VmName;
 use lunfs_rules::pairing::Pairing;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -20,12 +24,13 @@ use serde::{Deserialize, Serialize};
 use crate::saved_vm::SavedVm;
 
 /// Without these, ssh asks for a password, and waits for hours for a dead peer.
-const SSH_OPTIONS: [&str; 4] =
-    ["BatchMode=yes", "ConnectTimeout=20", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
+const SSH_OPTIONS: [&str; 3] = ["BatchMode=yes", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
 /// The exit code of ssh for its own failures.
 const UNREACHABLE: i32 = 255;
 /// Each end gives a request up if the other one is silent for this long.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15 * 60);
+/// The same for a question, for which a start or a failover waits. It outlasts that for a lock.
+const QUESTION_MAX: Duration = Duration::from_secs(30);
 /// What either end says of one before 0.7.0.
 pub const TOO_OLD: &str = "runs a lunfs before 0.7.0: upgrade it, and repeat the command";
 /// Small changes share one write.
@@ -48,6 +53,34 @@ pub struct Request {
     pub has_new_source: bool,
     /// Disks that a failover has replaced by the sender's become replicas.
     pub demotes_outdated: bool,
+    /// With [`Action::State`]: their VM, if that has a record. 0.7.0 ignores it.
+    #[serde(default)]
+    pub news: Option<News>,
+}
+
+/// What a site says of a VM.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct News {
+    /// The VM.
+    pub vm: VmName,
+    /// What has become of it.
+    pub event: Event,
+    /// Its epoch there.
+    pub epoch: u64,
+    /// That site, as for `--to`.
+    pub site: String,
+}
+
+/// What has become of a VM at the sender.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Event {
+    /// It lives there, unless the receiver knows better.
+    Lives,
+    /// It is about to fail over to there, unless the receiver uses it.
+    Arrives,
+    /// It was deleted there.
+    Deleted,
 }
 
 /// The replica of a disk of the sender.
@@ -87,7 +120,7 @@ pub enum Action {
         /// The snapshots that stay.
         kept: usize,
         /// Their VM.
-        vm: Option<SavedVm>,
+        vm: Option<Box<SavedVm>>,
     },
     /// Take their VM over.
     Promote {
@@ -114,12 +147,35 @@ pub struct Reply {
     pub point: Option<u64>,
     /// The answer to [`Action::Promote`]: the pairing of each promoted disk, if that is known.
     pub claims: Vec<Option<Pairing>>,
+    /// The answer to [`Event::Lives`] instead of the states: the epoch since which it does not.
+    pub successor: Option<u64>,
+    /// The answer to [`Event::Arrives`].
+    pub is_in_use: bool,
+    /// The receiver knows [`News`], unlike 0.7.0.
+    pub has_heard: bool,
+    /// Identifies the directory of the replicas, whichever machine has answered.
+    pub place: String,
 }
 
 /// The input of a request's process.
 struct Watched {
     pipe: ChildStdin,
     has_progressed: SyncSender<()>,
+}
+
+impl Replica {
+    /// At first, the path of a replica below its directory is that of the disk on its volume.
+    pub fn of(disk: &Disk) -> Result<Replica> {
+        let original = disk.xattr(ORIGINAL_XATTR)?;
+        Ok(Replica {
+            name: disk.path(),
+            disk: disk.shown(),
+            lineage: disk.ensure_lineage()?,
+            original: original.map(|path| String::from_utf8_lossy(&path).into()),
+            id: disk.history()?.id,
+            claim: pairs::claim(disk)?,
+        })
+    }
 }
 
 impl Write for Watched {
@@ -135,13 +191,13 @@ impl Write for Watched {
 }
 
 /// Returns when the signs of progress have ended.
-fn kill_when_silent(process: Pid, signs: &Receiver<()>) {
+fn kill_when_silent(process: Pid, signs: &Receiver<()>, patience: Duration) {
     let mut sign = Ok(());
     while sign.is_ok() {
-        sign = signs.recv_timeout(SILENCE_MAX);
+        sign = signs.recv_timeout(patience);
     }
     if sign == Err(RecvTimeoutError::Timeout) {
-        errln!("the other site has been silent for {} s", SILENCE_MAX.as_secs());
+        errln!("the other site has been silent for {} s", patience.as_secs());
         let _ = kill_process(process, Signal::KILL);
     }
 }
@@ -154,6 +210,8 @@ pub struct Site<'a> {
     current: usize,
     /// Why each machine could not be reached, if so. It is not tried again in this run.
     unreachable: Vec<Option<String>>,
+    /// How long a machine may be silent.
+    patience: Duration,
 }
 
 impl<'a> Site<'a> {
@@ -164,7 +222,18 @@ impl<'a> Site<'a> {
             ssh,
             current: 0,
             unreachable: vec![None; destination.hosts.len().max(1)],
+            patience: SILENCE_MAX,
         }
+    }
+
+    /// The same for questions that no stream follows.
+    pub fn for_questions(destination: &'a Destination, ssh: &'a str) -> Site<'a> {
+        Site { patience: QUESTION_MAX, ..Site::new(destination, ssh) }
+    }
+
+    /// Whether none of its machines could be reached.
+    pub fn is_unreachable(&self) -> bool {
+        self.unreachable.iter().all(Option::is_some)
     }
 
     fn name(&self) -> &'a str {
@@ -180,12 +249,15 @@ impl<'a> Site<'a> {
         let words = shlex::split(self.ssh).context("a quote of --ssh is not closed")?;
         let mut command = Command::new(words.first().context("--ssh is empty")?);
         command.args(&words[1..]).args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]));
+        let seconds = if self.patience == QUESTION_MAX { 5 } else { 20 };
+        command.args(["-o", &format!("ConnectTimeout={seconds}")]);
         command.args(["-T", "--", host, "lunfs replicate --serve"]);
         Ok(command)
     }
 
     /// Asks for the states of replicas. Later requests go to the first machine that has them.
     pub fn states(&mut self, request: &Request) -> Result<Reply> {
+        let is_only_news = request.news.as_ref().is_some_and(|news| news.event != Event::Lives);
         let mut failures = Vec::new();
         for _ in 0..self.unreachable.len() {
             let reply = match self.unreachable[self.current].clone() {
@@ -193,6 +265,10 @@ impl<'a> Site<'a> {
                 None => self.ask(request, &mut |_| Ok(())),
             };
             match reply {
+                Ok(reply) if !reply.has_heard && is_only_news => {
+                    failures.push(format!("{} runs lunfs 0.7.0, which cannot tell", self.name()));
+                }
+                Ok(reply) if reply.successor.is_some() => return Ok(reply),
                 Ok(reply) if reply.paths.len() < reply.states.len() => {
                     failures.push(format!("{} {TOO_OLD}", self.name()));
                 }
@@ -220,8 +296,9 @@ impl<'a> Site<'a> {
         let pipe = Watched { pipe: child.stdin.take().context("it is piped")?, has_progressed };
         let is_running = pipe.has_progressed.clone();
         let mut input = BufWriter::with_capacity(BUFFER, pipe);
+        let patience = self.patience;
         let (sent, output) = std::thread::scope(|scope| {
-            scope.spawn(move || kill_when_silent(pid, &signs));
+            scope.spawn(move || kill_when_silent(pid, &signs, patience));
             let output = scope.spawn(move || (child.wait_with_output(), drop(is_running)));
             let mut send = || {
                 writeln!(input, "{}", serde_json::to_string(request)?)?;

@@ -29,9 +29,10 @@ use lunfs_rules::disk_state::Operation;
 use lunfs_rules::pairing::Pairing;
 use lunfs_vm::{Role, manager_of, proxmox};
 
-use super::schedule;
-use super::sender::{Policy, Sender, Sent};
+use super::resident::Policy;
+use super::sender::{Sender, Sent};
 use super::site::Action;
+use super::{schedule, sites};
 use crate::managed::{Access, Managed};
 use crate::power;
 use crate::source::Source;
@@ -54,6 +55,7 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
         all_vms: options.all,
         ..Selection::default()
     };
+    schedule::prepare();
     // Without a target, a key stands for all: a timer may name other machines of the same site.
     let subjects = Subjects::of(&selection, Routine::Replication, String::new());
     let sender = Sender::new(Policy {
@@ -63,6 +65,7 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
         age_max: None,
         has_new_source: options.new_source,
         is_switch: true,
+        is_back: false,
         sends_only_changes: false,
     });
     let mut run = Run { options, sender };
@@ -78,6 +81,8 @@ pub fn run(options: &Switch, json: bool) -> Result<()> {
         }
         rows.push(row);
     }
+    // The timer does that too.
+    drop(crate::upkeep::run(sites::upkeep));
     let failed = rows.iter().filter(|row| row.error.is_some()).count();
     let all = rows.len();
     if json {
@@ -138,12 +143,16 @@ impl Run<'_> {
         let ha = fetch(name)?;
         self.ensure_movable(&subject.source()?)?;
         let was_running = !manager_of(name).is_off(name)?;
+        self.sender.was_running = was_running;
         let mut lists = Expectations::read();
         lists.begin(std::slice::from_ref(key), Some(u64::MAX))?;
         if let Some(other) = lists.left_out(key) {
             refuse!(Busy, "host {} is replicating it; nothing was done: try again", other.host);
         }
         let switched = self.give_up(subject, was_running, ha.as_ref(), row).and_then(|sent| {
+            // After a crash before this, the timer finds the replicas.
+            let left = sent.pairs.resident.iter().try_for_each(|vm| vm.leave(&self.options.to));
+            lunfs_disks::expected::warn(left);
             let snapshot = sent.version.name;
             let action = Action::Promote { snapshot, is_dry_run: false, starts: was_running };
             // The other site may have promoted it all the same, so this one does not take it back.

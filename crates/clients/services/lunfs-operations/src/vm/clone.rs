@@ -12,9 +12,8 @@ use lunfs_paths::resolve;
 use lunfs_sys::text::decode;
 use lunfs_vm::libvirt::Domain;
 use lunfs_vm::proxmox::Task;
-use lunfs_vm::records::{owners, upkeep};
 
-use super::new_domain::NewDomain;
+use super::new_domain::{self, NewDomain};
 use super::snapshots::{self, Snapshot};
 use crate::managed::{Access, Managed};
 use crate::saved_vm::SavedVm;
@@ -37,10 +36,7 @@ fn create_on(new: &NewDomain<'_>, disks: &[Disk], snapshot: &str) -> Result<Vec<
     let uuid = &new.domain.uuid;
     new.create(&files, new.as_clone(&files)?, || {
         for (disk, clone) in disks.iter().zip(&files.disks) {
-            let draft = clone.sibling(upkeep::unfinished_name(uuid, &clone.shown()));
-            placement::clone_disk(disk, snapshot, &draft, false)?;
-            owners::set(&draft.entry(), uuid)?;
-            draft.rename(clone)?;
+            new_domain::clone_for(uuid, disk, snapshot, clone, false)?;
         }
         Ok(())
     })?;
@@ -58,6 +54,7 @@ fn create(managed: &Managed, options: &CloneVm, domain: &Domain) -> Result<Vec<S
             old_disks: disks.iter().map(|disk| decode(&disk.shown()).into()).collect(),
             to: options.to.as_deref(),
             keeps_tpm: options.keep_tpm,
+            test_of: None,
         };
         create_on(&new, disks, snapshot)
     };

@@ -8,6 +8,7 @@
 //! - It deletes no file that its plan has not listed, and none that another VM is known to use.
 //! - The record goes last, so a command that was interrupted can be repeated.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -17,12 +18,14 @@ use lunfs_api::watchlist::{Routine, Subject};
 use lunfs_cli::vm::DeleteVm;
 use lunfs_cli::vm_output::{DeletedVm, KeptFile};
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{failure_of, require};
+use lunfs_client::failure::{failure_of, refuse, require};
 use lunfs_client::terminal::out::{self, outln};
 use lunfs_disks::backing::{self, Change};
 use lunfs_disks::expected::Expectations;
 use lunfs_ha::admin::workloads;
+use lunfs_mover::plan::DEMOTED;
 use lunfs_paths::resolve;
+use lunfs_rules::advice;
 use lunfs_rules::disk_state::Operation;
 use lunfs_sys::now_ms;
 use lunfs_sys::text::{decode, encode};
@@ -73,22 +76,56 @@ fn why_kept(file: &File, path: &Path, users: &Others) -> Result<Option<String>> 
     disk.check(operation).map(|()| None)
 }
 
-/// The copies of its definition that an import or a restore has written beside its disks.
-fn stored_definitions(managed: &Managed) -> Result<Vec<String>> {
-    let mut all = Vec::new();
+/// Whether a file is a definition of the VM. One that cannot be read as that is none.
+fn is_definition_of(managed: &Managed, path: &Path) -> bool {
+    let is_small = |found: fs::Metadata| found.is_file() && found.len() < DEFINITION_MAX;
+    if !path.symlink_metadata().is_ok_and(is_small) {
+        return false;
+    }
+    let uuid = fs::read_to_string(path).ok().and_then(|text| Some(Xml::parse(&text).ok()?.uuid()));
+    uuid.is_some() && uuid == managed.vm.uuid
+}
+
+/// The copies of its definition and its state that imports, restores and failovers have written
+/// beside its disks, and replication until 0.7.0.
+fn stored_copies(managed: &Managed, others: &Others) -> Result<Vec<String>> {
+    let mut dirs = BTreeSet::new();
     for (_, disk) in managed.drives()?.iter().filter(|(file, _)| file.is_written) {
-        let dir = PathBuf::from(decode(&disk.shown())).with_file_name("");
-        for stem in [managed.vm.name.as_ref(), dir.file_name().unwrap_or_default()] {
-            let path = dir.join(stem).with_added_extension("xml");
-            let is_small = |found: fs::Metadata| found.is_file() && found.len() < DEFINITION_MAX;
-            let text =
-                path.symlink_metadata().is_ok_and(is_small).then(|| fs::read_to_string(&path));
-            // A file that cannot be read as its definition stays.
-            let uuid = text.and_then(|text| Some(Xml::parse(&text.ok()?).ok()?.uuid()));
-            all.extend((uuid.is_some() && uuid == managed.vm.uuid).then(|| encode(path)));
+        dirs.insert(PathBuf::from(decode(&disk.shown())).with_file_name(""));
+    }
+    let mut of_state = Vec::new();
+    for file in managed.files().filter(|file| file.role.is_state()) {
+        of_state.extend(file.existing()?.map(|real| format!("{}.{DEMOTED}", encode(real))));
+    }
+    let mut all = Vec::new();
+    for dir in dirs {
+        for entry in fs::read_dir(&dir)? {
+            let path = entry?.path();
+            let stem = encode(path.file_stem().unwrap_or_default());
+            let kind = stem.rsplit_once('.').map_or("", |(_, kind)| kind);
+            let has_state = ["replica", "test"].contains(&kind) || kind.starts_with("promoted-");
+            let is_named = has_state || stem == managed.vm.name || dir.ends_with(decode(&stem));
+            if of_state.iter().any(|start| encode(&path).starts_with(start)) {
+                all.push(path);
+            } else if is_named
+                && path.extension() == Some("xml".as_ref())
+                && is_definition_of(managed, &path)
+            {
+                if has_state {
+                    all.extend(["nvram", "tpm"].map(|end| path.with_extension(end)));
+                }
+                all.push(path);
+            }
         }
     }
-    Ok(all)
+    let mut unused = Vec::new();
+    for path in all {
+        if path.symlink_metadata().is_ok_and(|it| it.is_file()) && others.user_of(&path)?.is_none()
+        {
+            unused.push(encode(path));
+        }
+    }
+    Ok(unused)
 }
 
 /// The routines that are expected of a VM, also under a former name.
@@ -139,8 +176,12 @@ fn plan(managed: &Managed) -> Result<DeletedVm> {
     for disk in managed.former_disks()? {
         plan.kept.push(KeptFile { path: disk.shown(), why: "a restore has replaced it".into() });
     }
-    if needs_state.is_none() {
-        plan.files.extend(stored_definitions(managed)?);
+    for path in stored_copies(managed, &others)? {
+        match needs_state.clone() {
+            _ if plan.kept.iter().any(|kept| kept.path == path) => {}
+            Some(why) => plan.kept.push(KeptFile { path, why }),
+            None => plan.files.push(path),
+        }
     }
     // A domain may name a file twice.
     plan.files.retain(|path| plan.kept.iter().all(|kept| kept.path != *path));
@@ -201,6 +242,20 @@ fn carry_out(managed: &Managed, plan: &DeletedVm) -> Result<()> {
         Ok(())
     };
     managed.registry.update(managed.uuid(), end).map(drop)
+}
+
+/// Deletes a VM all of whose files are accepted by `is_own`. Returns those.
+pub(super) fn without_asking(vm: &str, is_own: impl Fn(&str) -> bool) -> Result<Vec<String>> {
+    let managed = Managed::for_task(vm, Task::Delete, Access::Change)?;
+    let plan = plan(&managed)?;
+    if let Some(path) = plan.files.iter().find(|path| !is_own(path)) {
+        refuse!(
+            Invalid,
+            "it has got {path} since; {} asks first",
+            advice!("lunfs vm delete {}", vm)
+        );
+    }
+    carry_out(&managed, &plan).map(|()| plan.files)
 }
 
 /// Runs the command.

@@ -6,13 +6,17 @@
 //! | `snapshots`, `rollback` | the snapshots of all its disks and its state; a return to one |
 //! | `new_domain`, `clone`, `delete` | a domain from a saved one; on clones; the end of a domain |
 //! | [`restore`] | a VM as a backup has it |
+//! | `failover`, `rehearsal`, `claim` | a VM of another site; a test of that; a person's word |
 //! | `rename`, `info` | another name; its files and snapshots |
 
 mod add;
+mod claim;
 mod clone;
 mod delete;
+mod failover;
 pub mod info;
 mod new_domain;
+mod rehearsal;
 mod rename;
 pub mod restore;
 mod rollback;
@@ -24,7 +28,7 @@ use lunfs_client::failure::require;
 use lunfs_client::terminal::out::{self, outln};
 use serde::Serialize;
 
-use crate::replicate::{failover, switch};
+use crate::replicate::switch;
 
 /// Runs a subcommand.
 pub fn run(command: &VmCommand, json: bool) -> Result<()> {
@@ -43,6 +47,7 @@ pub fn run(command: &VmCommand, json: bool) -> Result<()> {
         VmCommand::Clone(options) => clone::run(options, json),
         VmCommand::Rename(options) => rename::run(options, json),
         VmCommand::Delete(options) => delete::run(options, json),
+        VmCommand::Claim(options) => claim::run(options, json),
         VmCommand::Failover(options) => return failover::run(options, json),
         VmCommand::Switch(options) => return switch::run(options, json),
     };

@@ -19,10 +19,11 @@ use lunfs_client::terminal::out::errln;
 use lunfs_rules::census::KnownVm;
 use lunfs_rules::vm_record::{Phase, VmRecord};
 use lunfs_sys::random_bytes;
+use lunfs_sys::text::decode;
 use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
 use lunfs_vm::libvirt::state::{self, tpm_as_file};
 use lunfs_vm::libvirt::{ClonedDomain, Domain, TpmState, Xml};
-use lunfs_vm::records::{Entry, Lock, Registry, upkeep};
+use lunfs_vm::records::{Entry, Lock, Registry, owners, upkeep};
 use lunfs_vm::{Identity, NewVm, Role, existing};
 
 use crate::placement;
@@ -53,6 +54,22 @@ pub struct NewDomain<'a> {
     pub to: Option<&'a Path>,
     /// It gets the keys in the TPM of its original.
     pub keeps_tpm: bool,
+    /// It tests the failover of the VM with this UUID, and reaches nothing outside itself.
+    pub test_of: Option<String>,
+}
+
+/// Clones a snapshot for the new VM with this UUID.
+pub fn clone_for(
+    uuid: &str,
+    disk: &Disk,
+    snapshot: &str,
+    clone: &Disk,
+    accepts_damage: bool,
+) -> Result<()> {
+    let draft = clone.sibling(upkeep::unfinished_name(uuid, &clone.shown()));
+    placement::clone_disk(disk, snapshot, &draft, accepts_damage)?;
+    owners::set(&draft.entry(), uuid)?;
+    draft.rename(clone)
 }
 
 /// Whether a new file may get a path.
@@ -131,6 +148,24 @@ impl NewDomain<'_> {
         for (index, path) in self.free_paths(prefers_old)?.iter().enumerate() {
             disks.push(place(path, if index < self.old_disks.len() { index } else { 0 })?);
         }
+        self.files_of(disks)
+    }
+
+    /// Its files, with these disks.
+    pub fn files_beside(&self, disks: &[Disk]) -> Result<Files> {
+        for number in 1..STEMS_MAX {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let name = |end| format!("{}{suffix}.{end}", self.domain.name);
+            let state = ["nvram", "tpm"].map(|end| disks[0].sibling(name(end)));
+            if are_free(&state.each_ref().map(|file| decode(&file.shown()).into()))? {
+                return self.files_of([disks, &state].concat());
+            }
+        }
+        refuse!(Exists, "all names for its state are taken beside {}", disks[0].shown())
+    }
+
+    /// The last two of these are for its UEFI variables and its TPM, as far as it has those.
+    fn files_of(&self, mut disks: Vec<Disk>) -> Result<Files> {
         let mut files = Files { tpm: disks.pop(), variables: disks.pop(), disks };
         let xml = Xml::parse(self.saved.text()?)?;
         files.variables.take_if(|_| xml.files().iter().all(|file| file.role != Role::Variables));
@@ -154,10 +189,13 @@ impl NewDomain<'_> {
     /// The same with an identity of its own.
     pub fn as_clone(&self, files: &Files) -> Result<String> {
         let Domain { name, uuid } = self.domain;
-        let clone = ClonedDomain { name, uuid, files: &files.paths(), is_isolated: false };
+        let is_isolated = self.test_of.is_some();
+        let clone = ClonedDomain { name, uuid, files: &files.paths(), is_isolated };
         let (definition, lacking) = Xml::parse(&self.with_files(files)?)?.of_clone(&clone);
-        for device in lacking {
-            errln!("{name} does not get {device}, which belongs to {}", self.original);
+        if !is_isolated {
+            for device in lacking {
+                errln!("{name} does not get {device}, which belongs to {}", self.original);
+            }
         }
         Ok(definition)
     }
@@ -185,6 +223,7 @@ impl NewDomain<'_> {
                 record.phase == Phase::Deleted || record.phase == phase && record.vm == vm;
             require!(is_unused, Exists, "the VM {} has its UUID", record.vm.name);
             record.phase = phase;
+            record.test_of.clone_from(&self.test_of);
             record.vm = vm.clone();
             record.move_to(&volume.host);
             record.copies.insert(volume.host.clone());

@@ -3,31 +3,13 @@
 use anyhow::{Context, Result};
 use lunfs_cli::vm::Rename;
 use lunfs_cli::vm_output::RenamedVm;
-use lunfs_ha::admin::workloads;
-use lunfs_ha::vm_records;
-use lunfs_sys::now_ms;
-use lunfs_vm::libvirt::{Domain, Xml};
+use lunfs_rules::census::KnownVm;
+use lunfs_vm::libvirt::Domain;
 use lunfs_vm::proxmox::Task;
-use lunfs_vm::records::{Entry, copies};
+use lunfs_vm::records::copies;
 
 use crate::managed::{Access, Managed};
 use crate::upkeep;
-
-fn rename(managed: &Managed, name: &str) -> Result<()> {
-    let registry = &managed.registry;
-    if let Some(site) = &managed.ha {
-        workloads::rename(site, &managed.vm.name, name)?;
-        // After a crash in between, the timer or the next command does this.
-        return vm_records::follow(registry, site, name);
-    }
-    let rename = |Entry { record, .. }: &mut Entry| {
-        record.definition = Xml::parse(&record.definition)?.with_name(name);
-        record.defined_ms = now_ms();
-        record.vm.name = name.into();
-        Ok(())
-    };
-    registry.update(managed.uuid(), rename).map(drop)
-}
 
 /// Runs the command.
 pub fn run(Rename { vm, name }: &Rename, json: bool) -> Result<()> {
@@ -49,7 +31,9 @@ pub fn run(Rename { vm, name }: &Rename, json: bool) -> Result<()> {
     };
     if old != *name {
         check().with_context(|| format!("{old} was not renamed"))?;
-        rename(&managed, name)?;
+        let known =
+            KnownVm { name: old.clone(), uuid: managed.uuid().into(), ..KnownVm::default() };
+        upkeep::rename(registry, &known, name)?;
     }
     let follow = || {
         let entry = registry.find(managed.uuid())?.context("its record is gone")?;

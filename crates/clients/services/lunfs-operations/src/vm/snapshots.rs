@@ -184,7 +184,7 @@ pub fn take(managed: &Managed, source: &Source, full_name: &str) -> Result<(Save
         .inspect_err(|_| discard(source, full_name))?;
     let definition = instant.definition.take().expect("the source is a VM");
     let is_frozen = instant.is_frozen;
-    Ok((SavedVm { definition, disks: source.names.clone(), is_frozen }, instant))
+    Ok((SavedVm { definition, disks: source.names.clone(), is_frozen, record: None }, instant))
 }
 
 /// Deletes the snapshot that this command has taken.

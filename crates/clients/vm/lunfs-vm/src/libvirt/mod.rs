@@ -248,7 +248,8 @@ impl Hypervisor for Libvirt {
     fn ensure_installable(&self, name: &str, uuid: Option<&str>) -> Result<()> {
         if self.claim_on(name)? == Claim::Free {
             let Some(other) = Domain::with_uuid(uuid.unwrap_or_default())? else { return Ok(()) };
-            refuse!(Exists, "libvirt's domain {} has its UUID; nothing was done", other.name);
+            require!(!other.is_running(), Busy, "it runs here as {}; nothing was done", other.name);
+            return Ok(());
         }
         require!(
             self.uuid_of(name)?.as_deref() == uuid,
@@ -287,10 +288,6 @@ impl Hypervisor for Libvirt {
 
     fn start_command(&self, name: &str) -> String {
         format!("virsh start {}", quoted(name))
-    }
-
-    fn removal_command(&self, name: &str) -> String {
-        format!("virsh destroy {0}; virsh undefine --nvram {0}", quoted(name))
     }
 
     fn backup_advice(&self, _: &Vm, _: &File) -> String {

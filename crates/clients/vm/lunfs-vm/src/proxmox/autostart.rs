@@ -182,10 +182,25 @@ fn start_all(guests: &[&Guest]) -> Result<()> {
 
 /// The resources of these guests that the HA manager has given up.
 fn in_error<'g>(guests: &[&'g Guest]) -> Result<Vec<&'g Guest>> {
+    let failed = resources_in_error()?;
+    Ok(guests.iter().copied().filter(|guest| failed.contains(&guest.resource)).collect())
+}
+
+fn resources_in_error() -> Result<Vec<String>> {
     let status: serde_json::Value = serde_json::from_str(&read(HA_STATUS)?)
         .with_context(|| format!("cannot read {HA_STATUS}"))?;
-    let has_failed = |guest: &&Guest| status["service_status"][&guest.resource]["state"] == "error";
-    Ok(guests.iter().copied().filter(has_failed).collect())
+    let all = status["service_status"].as_object().into_iter().flatten();
+    Ok(all.filter(|(_, it)| it["state"] == "error").map(|(resource, _)| resource.clone()).collect())
+}
+
+/// Lets a resource be started again if the HA manager has given it up.
+pub(super) fn clear_error(resource: &str) -> Result<()> {
+    let has_failed = || anyhow::Ok(resources_in_error()?.iter().any(|it| it == resource));
+    if has_failed()? {
+        command::run(&["ha-manager", "set", resource, "--state", "disabled"])?;
+        poll(HA_TIMEOUT, || if matches!(has_failed(), Ok(false)) { Some(()) } else { None });
+    }
+    Ok(())
 }
 
 /// The HA manager starts a guest in the state `error` only after it was disabled.

@@ -15,6 +15,7 @@ pub mod config;
 mod new;
 mod pauses;
 pub(crate) mod setup;
+mod sites;
 mod standby;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,7 @@ use self::cluster::{GUESTS, STORAGES, Storage};
 use self::config::{Config, Drive, DriveKind};
 pub use self::new::{discard_commands, register_commands};
 pub(crate) use self::pauses::lock;
+pub use self::sites::{end_test, owner_of, put_under_ha, tested_by, tests};
 use crate::command;
 use crate::manager::{Claim, Hypervisor, NewVm, Outcome, Pause};
 use crate::vm::{Attachment, File, Role, Vm};
@@ -68,7 +70,10 @@ pub fn vmid_in(name: &str) -> Option<u32> {
 
 /// The name of the VM that a user means: on a node, a number is an ID.
 pub fn name_for(word: &str) -> String {
-    word.parse().ok().filter(|_| is_node()).map_or_else(|| word.into(), name_of)
+    match word.parse() {
+        Ok(vmid) if is_node() => name_of(vmid),
+        _ => word.into(),
+    }
 }
 
 fn id_of(name: &str) -> u32 {
@@ -423,10 +428,6 @@ impl Hypervisor for Proxmox {
 
     fn start_command(&self, name: &str) -> String {
         start_command(id_of(name))
-    }
-
-    fn removal_command(&self, name: &str) -> String {
-        format!("qm stop {0}; qm destroy {0}", id_of(name))
     }
 
     fn backup_advice(&self, vm: &Vm, drive: &File) -> String {

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use lunfs_client::failure::{refuse, require};
+use lunfs_rules::vm_record::TEST_SUFFIX;
 
 use super::config::{
     Config, Drive, DriveKind, as_uuid, entry, is_off, meta_of_copy, without_number,
@@ -12,10 +13,12 @@ const NOT_FOR_TESTS: [&str; 9] =
     ["net", "hostpci", "usb", "parallel", "virtiofs", "args", "hookscript", "onboot", "protection"];
 /// The keys that a VM lacks beside its original, which has those devices, or must start instead.
 const EXCLUSIVE: [&str; 5] = ["hostpci", "usb", "parallel", "virtiofs", "onboot"];
+/// Begins a line of the notes of a test.
+const TEST_MARKER: &str = "#lunfs tests the failover of ";
 /// The sections that hold no snapshot.
 const NO_SNAPSHOTS: [&str; 2] = ["[PENDING]", "[special:"];
 
-impl Config<'_> {
+impl<'t> Config<'t> {
     /// Its text, with an empty drive for each image of a CD for which `is_there` does not hold.
     pub fn without_missing_media(self, is_there: impl Fn(Drive<'_>) -> bool) -> String {
         let is_missing = |drive: &Drive<'_>| {
@@ -30,16 +33,26 @@ impl Config<'_> {
         self.lines().map(line_of).collect()
     }
 
-    /// The text of a test of this VM, which has no network.
-    pub fn of_test(self) -> String {
+    /// The name of the VM whose failover the one with this ID was made to test. A clone of that has
+    /// its notes, and is no test.
+    pub fn tested(self, vmid: u32) -> Option<&'t str> {
+        let marked = self.lines().find_map(|line| line.strip_prefix(TEST_MARKER))?;
+        let original = marked.strip_suffix(&format!(" as {vmid}"))?;
+        self.value("name")?.strip_suffix(TEST_SUFFIX).map(|_| original)
+    }
+
+    /// The text of a test of this VM, which has that name. It has no network.
+    pub fn of_test(self, original: &str, vmid: u32) -> String {
         let line_of = |line: &str| match entry(line) {
             Some((key, _)) if NOT_FOR_TESTS.contains(&without_number(key)) => None,
             Some((key, to)) if without_number(key) == "serial" && to != "socket" => None,
             Some(("meta", list)) => meta_of_copy(list).map(|line| line + "\n"),
-            Some(("name", name)) => Some(format!("name: {name}-test\n")),
+            Some(("name", _)) => None,
             _ => Some(format!("{line}\n")),
         };
-        self.lines().filter_map(line_of).collect()
+        let name = self.value("name").unwrap_or("vm");
+        let lines = String::from_iter(self.lines().filter_map(line_of));
+        format!("{TEST_MARKER}{original} as {vmid}\nname: {name}{TEST_SUFFIX}\n{lines}")
     }
 
     /// The text of a copy with a UUID and MAC addresses of its own, and with its NICs down.
@@ -129,8 +142,10 @@ mod tests {
     #[test]
     fn a_standby_needs_no_missing_image_and_a_test_has_no_network() {
         let text = Config(TEXT).without_missing_media(|drive| drive.volume.contains("here"));
+        let test = Config(&text).of_test("vm/100", 7);
+        assert_eq!([7, 8].map(|vmid| Config(&test).tested(vmid)), [Some("vm/100"), None]);
         assert_eq!(
-            Config(&text).of_test(),
+            test.split_once('\n').unwrap().1,
             "name: db-test\nide0: none,media=cdrom\nide1: a:iso/here.iso,media=cdrom\n\
              ide2: none,media=cdrom\n"
         );

@@ -7,6 +7,7 @@
 //! | [`census`] | the VMs without a record, and what hosts of 0.7.0 read and lock |
 //! | `lock`, `notes` | the one lock of a VM; what the hook leaves for later |
 //! | [`owners`] | the VM that a file names |
+//! | [`residence`] | why a VM may not start at this site |
 //! | [`copies`] | keeps this machine's libvirt and the records in step |
 //! | [`hook`] | what libvirt's hook refuses and notes |
 //! | [`upkeep`] | what the timer does |
@@ -19,6 +20,7 @@ mod lock;
 mod notes;
 pub mod owners;
 mod registry;
+pub mod residence;
 pub mod upkeep;
 
 pub use self::lock::{Lock, wait_until_released};

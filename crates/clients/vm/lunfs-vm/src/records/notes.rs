@@ -11,6 +11,8 @@ use lunfs_client::failure::if_found;
 pub const RESTORING: &str = "/run/lunfs/restoring";
 /// Its last start was refused for an outdated definition.
 pub const REFUSED: &str = "/run/lunfs/refused";
+/// Its last start was refused, since another site had not answered.
+pub const WAITING: &str = "/run/lunfs/waiting";
 
 /// Creates a note.
 pub fn leave(dir: &str, uuid: &str) -> Result<()> {

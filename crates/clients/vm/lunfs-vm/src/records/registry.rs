@@ -15,6 +15,7 @@ use lunfs_api::request;
 use lunfs_client::control;
 use lunfs_client::failure::{refuse, require};
 use lunfs_client::records::{self, Records};
+use lunfs_mover::plan::digest;
 use lunfs_paths::resolve;
 use lunfs_rules::vm_record::{Phase, VmRecord};
 use lunfs_sys::text::encode;
@@ -38,6 +39,10 @@ pub struct Volume {
     pub host: String,
     /// The other hosts that have it mounted.
     pub peers: BTreeSet<String>,
+    /// The incarnation of this machine's mount.
+    pub incarnation: String,
+    /// Those of all mounts, when it was asked.
+    pub incarnations: BTreeSet<String>,
     /// Its identity.
     pub identity: String,
     /// Those of all its mounts.
@@ -68,11 +73,17 @@ impl Volume {
         require!(has_lease || mount.is_read_only(), Failed, "it has no lease");
         // A directory that cannot be used must not keep the VMs of other volumes down.
         Records::<VmRecord>::find(mount)?;
+        let name = |slot, number| digest(&format!("{} {slot} {number}", lease.volume))[..12].into();
+        let incarnation: String = name(lease.slot, lease.incarnation);
+        let others = lease.mounts.iter().map(|peer| name(peer.slot, peer.incarnation));
+        let incarnations = others.chain([incarnation.clone()]).collect();
         let alive = lease.mounts.into_iter().filter(|peer| peer.is_alive);
         Ok(Volume {
             mount: mount.clone(),
             peers: alive.map(|peer| peer.host).filter(|host| *host != lease.host).collect(),
             host: lease.host,
+            incarnation,
+            incarnations,
             identity: lease.volume,
             devices: vec![mount.device],
         })
@@ -134,6 +145,11 @@ impl Entry {
     /// Whether this machine is that of the VM.
     pub fn is_own(&self) -> bool {
         self.record.machine == self.volume.host
+    }
+
+    /// Whether the VM was last seen running, on a machine that is still mounted.
+    pub fn runs(&self) -> bool {
+        self.record.vm.is_running && (self.is_own() || self.is_of_peer())
     }
 
     /// Whether the machine of the VM is another one, which is mounted.
@@ -301,7 +317,8 @@ impl Registry {
         let uuid = &entry.record.vm.uuid;
         // The one that counts last: after a crash in between, no older one takes its place.
         for found in self.entries(uuid)? {
-            found.volume.remove(uuid, |last| Ok(last.revision <= entry.record.revision))?;
+            let newest = if rank(&found) < rank(entry) { &found } else { entry };
+            found.volume.remove(uuid, |last| Ok(last.revision <= newest.record.revision))?;
         }
         Ok(())
     }
@@ -310,12 +327,15 @@ impl Registry {
     pub(super) fn rehome(&self, entry: &Entry, to: &Volume) -> Result<()> {
         // The new one first: after a crash in between, both are there.
         entry.volume.remove(&entry.record.vm.uuid, |last| {
-            to.insert(last, last.revision + 1)?;
+            let mut moved = last.clone();
+            moved.residence.vouch(&entry.volume.incarnation, &to.incarnations);
+            to.insert(&moved, last.revision + 1)?;
             Ok(true)
         })
     }
 }
 
-fn rank(entry: &Entry) -> (u64, &str) {
-    (entry.record.revision, &entry.volume.identity)
+/// A failover to another volume of this site begins a record beside one that is out of reach.
+fn rank(Entry { record, volume }: &Entry) -> ([u64; 2], &str) {
+    ([record.residence.epoch, record.revision], &volume.identity)
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, Error, Result};
 use lunfs_client::disk::Disk;
 use lunfs_client::records;
 use lunfs_disks::delete::{self, Deletion};
-use lunfs_disks::expected::{Expectations, backup_of};
+use lunfs_disks::expected::{Expectations, backup_of, replication_of};
 use lunfs_mover::plan::digest;
 use lunfs_paths::resolve;
 use lunfs_rules::census::KnownVm;
@@ -27,7 +27,7 @@ use crate::libvirt::{self, Domain};
 use crate::{proxmox, summary};
 
 /// Runs `work` for each record. Returns the errors.
-fn for_each(registry: &Registry, work: impl Fn(&Entry) -> Result<()>) -> Vec<Error> {
+pub fn for_each(registry: &Registry, work: impl Fn(&Entry) -> Result<()>) -> Vec<Error> {
     let work = |entry: &Entry| work(entry).with_context(|| entry.record.vm.name.clone()).err();
     match registry.all() {
         Ok((mut entries, _)) => {
@@ -39,7 +39,7 @@ fn for_each(registry: &Registry, work: impl Fn(&Entry) -> Result<()>) -> Vec<Err
 }
 
 /// Runs `work` on the current record under the VM's lock, unless a command has that.
-fn if_idle(
+pub fn if_idle(
     registry: &Registry,
     Entry { volume, record }: &Entry,
     work: impl FnOnce(&Entry) -> Result<()>,
@@ -80,16 +80,24 @@ fn refer_to_proxmox(registry: &Registry, vm: &KnownVm) -> Result<()> {
         return Ok(());
     }
     let Some(home) = registry.home_for(&vm.disks)? else { return Ok(()) };
+    // It has the UUID of its original.
+    if proxmox::tested_by(&vm.name)?.is_some() {
+        return Ok(());
+    }
     match registry.find(&vm.uuid)? {
         // Another VM has its UUID.
-        Some(entry) if entry.record.vm.name != vm.name => return Ok(()),
+        Some(Entry { record, .. }) if record.vm.name != vm.name && record.is_live() => {
+            return Ok(());
+        }
         Some(_) => {}
         None => registry.create(home, VmRecord { vm: vm.clone(), ..VmRecord::default() })?,
     }
     let refer = |Entry { volume, record }: &mut Entry| {
         record.machine.clone_from(&volume.host);
         record.vm = vm.clone();
+        record.phase = Phase::Ready;
         record.should_run = vm.is_running;
+        record.residence.awaits_start &= !vm.is_running;
         Ok(())
     };
     registry.update(&vm.uuid, refer).map(drop)
@@ -100,14 +108,12 @@ fn note_absence(registry: &Registry, entry: &Entry) -> Result<()> {
     let Entry { volume, record } = entry;
     let uuid = &record.vm.uuid;
     if let Some(vmid) = proxmox::vmid_in(&record.vm.name) {
-        if entry.is_own() && proxmox::is_on_no_other_node(vmid)? {
-            if !has_disks(record)? {
-                forget_backups(record)?;
-            }
-            owners::release(uuid, &record.vm.exclusive)?;
-            registry.remove(entry)?;
+        let is_gone =
+            record.phase == Phase::Deleted || entry.is_own() && proxmox::is_on_no_other_node(vmid)?;
+        if !is_gone {
+            return Ok(());
         }
-        return Ok(());
+        return if has_disks(record)? { registry.remove(entry) } else { retire(registry, entry) };
     }
     let host = &volume.host;
     let mut entry = entry.clone();
@@ -133,18 +139,28 @@ fn note_absence(registry: &Registry, entry: &Entry) -> Result<()> {
         entry = noted;
     }
     if !entry.record.is_live() && entry.record.copies.is_empty() && !has_disks(&entry.record)? {
-        if_idle(registry, &entry, |now| {
-            forget_backups(&now.record)?;
-            registry.remove(&entry)
-        })?;
+        if_idle(registry, &entry, |_| retire(registry, &entry))?;
     }
     Ok(())
 }
 
-/// For a VM that its manager has deleted with its disks. Before its record goes: after a crash in
-/// between, nothing would end the expectation.
-fn forget_backups(record: &VmRecord) -> Result<()> {
-    Expectations::read().forget_all(&backup_of(&record.vm, ""))
+/// Ends the record of a VM that is gone with its disks, once the other sites know that.
+fn retire(registry: &Registry, entry: &Entry) -> Result<()> {
+    let record = &entry.record;
+    // Before its record goes: after a crash in between, nothing would end the expectations.
+    let mut lists = Expectations::read();
+    lists.forget_all(&backup_of(&record.vm, ""))?;
+    lists.forget_all(&replication_of(&record.vm, ""))?;
+    if record.residence.to_tell().next().is_none() {
+        return registry.remove(entry);
+    }
+    let end = |now: &mut Entry| {
+        if now.record == *record && record.phase != Phase::Deleted {
+            now.record.delete(now_ms());
+        }
+        Ok(())
+    };
+    registry.update(&record.vm.uuid, end).map(drop)
 }
 
 /// Whether a VM still has a disk on the volumes.

@@ -293,6 +293,7 @@ impl Restore<'_> {
     pub fn in_place(&self, mut managed: Managed) -> Result<RestoredVm> {
         let vm = &managed.vm.name.clone();
         let unchanged = || format!("{vm} was not restored");
+        managed.ensure_at_this_site().with_context(unchanged)?;
         managed.ensure_stopped()?;
         match managed.vm.vmid {
             Some(_) => Config(&managed.vm.definition).ensure_replaceable(),

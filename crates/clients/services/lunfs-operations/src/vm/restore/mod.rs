@@ -108,6 +108,7 @@ impl Restore<'_> {
             old_disks: saved.disks.iter().map(old_path).collect(),
             to: self.to,
             keeps_tpm: true,
+            test_of: None,
         };
         let place = |path: &Path, index: usize| prepared(path, &saved.disks[index]);
         let files = new.choose_files(!is_beside, place)?;
