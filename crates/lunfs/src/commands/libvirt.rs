@@ -18,7 +18,6 @@ use lunfs_operations::sites;
 use lunfs_vm::attach::socket::Start;
 use lunfs_vm::libvirt::{Domain, exports, incoming, revert, users};
 use lunfs_vm::records::hook::Subject;
-use lunfs_vm::records::residence;
 
 use super::guard::launch;
 
@@ -91,21 +90,23 @@ fn prepare(call: &Call<'_>) -> Result<()> {
     }
     // The lock and the record come first, so that a refused domain touches no disk.
     let is_workload = domains::hook(call, launch)?;
+    let mut disks = None;
     match &subject {
         Some(subject) if call.is_incoming => subject.expect_arrival(),
-        Some(subject) => subject.admit(is_workload).or_else(|why| {
-            // That is the cause of an outdated definition, and has another cure.
-            exports::ensure_no_rollback(call.xml).and(Err(why))
-        })?,
+        Some(subject) => {
+            disks = subject.admit(is_workload).or_else(|why| {
+                // That is the cause of an outdated definition, and has another cure.
+                exports::ensure_no_rollback(call.xml).and(Err(why))
+            })?;
+        }
         None => {}
     }
     start_exports(call, call.is_incoming)?;
     if !call.is_incoming {
         exports::ensure_no_rollback(call.xml)?;
     }
-    if let Some(Subject { registry, domain, .. }) = starting {
-        // A failover notes that it has left, and then looks for exports. One sees the other.
-        residence::ensure_has_not_left(registry, &domain.uuid)?;
+    if let Some(subject) = starting {
+        subject.ensure_still_admitted(disks.as_ref())?;
     }
     revert::before_start(call.name, call.xml)
 }

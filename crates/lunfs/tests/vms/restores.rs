@@ -52,6 +52,28 @@ fn an_instant_restore_of_an_older_backup_keeps_the_snapshots_on_the_disk_that_it
     ));
 }
 
+/// A `vm add` that was killed before its definition had left that file, with the keys of the TPM.
+#[test_needs(fuse)]
+fn a_deleted_vm_leaves_no_state_that_names_it() {
+    machine("left").ok("cp -a a/web/web.tpm a/web/web-2.tpm; echo other >a/web/other.tpm
+        lunfs vm delete --yes web; [ \"$(ls a/web)\" = other.tpm ]");
+}
+
+/// The rollback marked only the disk of the snapshot. So the VM started with its other one on a
+/// second machine, and had its UEFI variables overwritten while it ran.
+#[test_needs(fuse)]
+fn a_rollback_to_other_disks_and_a_start_with_the_present_ones_exclude_each_other() {
+    machine("race").ok(&format!(
+        r#"lunfs ha remove web; lunfs vm restore web --backup $(cat first) --instant
+        lunfs disk fill {DISK}; echo present >a/web/web.nvram
+        mv bin/virsh bin/real; printf '%s\n' '#!/bin/sh' \
+            '[ $4 != define ] || lunfs export file a/web/d-2 >&2' 'exec real "$@"' >bin/virsh
+        chmod +x bin/virsh; refused 'in use' lunfs vm snapshot rollback web one
+        grep -q present a/web/web.nvram; mv bin/real bin/virsh; lunfs unexport a/web/d-2
+        lunfs vm snapshot rollback web one; cmp {DISK} one.raw"#
+    ));
+}
+
 #[test_needs(fuse)]
 fn a_vm_that_is_partly_restored_cannot_start_until_that_is_completed_or_undone() {
     let machine = machine("unfinished");

@@ -115,7 +115,7 @@ pub fn run(settings: &Settings, options: &Create) -> Result<()> {
     // The backups matter more than their record.
     let expected = expect(settings, options, &subjects, &mut lists);
     // Each machine has a nightly run. The first that reaches a stopped VM takes it.
-    let host_of = |subject: &Subject| options.nightly.then(|| subject.host_if_shared()).flatten();
+    let host_of = |subject: &Subject| if options.nightly { subject.host_if_shared() } else { None };
     let hosts = Vec::from_iter(subjects.all.iter().map(host_of));
     let own = keys.iter().zip(&hosts).filter(|(_, host)| host.is_none());
     warn(lists.begin(&Vec::from_iter(own.map(|(key, _)| key.clone())), None));

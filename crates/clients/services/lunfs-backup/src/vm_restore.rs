@@ -158,7 +158,7 @@ pub fn run(settings: &Settings, options: &RestoreVm) -> Result<()> {
     require!(rustix::process::geteuid().is_root(), Denied, "only root may do that; use sudo");
     let name = &proxmox::name_for(&options.vm);
     let mut vmid = None;
-    if let Some(new) = options.new_name.as_ref().filter(|_| proxmox::vmid_in(name).is_some()) {
+    if let (Some(new), Some(_)) = (&options.new_name, proxmox::vmid_in(name)) {
         let id = proxmox::vmid_in(&proxmox::name_for(new)).filter(|id| *id >= 100);
         vmid = Some(id.context("--as needs a free ID of Proxmox VE, from 100 on")?);
     }

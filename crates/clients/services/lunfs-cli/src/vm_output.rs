@@ -207,6 +207,8 @@ record! {
         /// The disks that it writes and that were not sent, whatever this machine has there.
         #[each("an absolute path")]
         pub unsent: Vec<String>,
+        /// Null: no copy of its definition is written.
+        pub definition: Option<String>,
         /// It runs now. False without --start.
         pub is_running: bool,
         /// With --test: the name of the test VM. Otherwise null.

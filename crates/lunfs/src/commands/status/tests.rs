@@ -13,6 +13,7 @@ use lunfs_health::{
 use lunfs_paths::pool::Backlog;
 use lunfs_paths::pool::watched::Watched;
 use lunfs_rules::census::{KnownVm, Survey};
+use lunfs_rules::vm_record::VmRecord;
 use lunfs_sys::HostError;
 use serde_json::{Value, from_value, json};
 
@@ -371,7 +372,18 @@ fn faults_of_the_machine() -> Vec<Fault<Machine>> {
     });
     let vm = KnownVm { missing_storages: ["ds1".into()].into(), ..KnownVm::default() };
     let vms = Survey { own: vec![vm], ..Survey::default() };
+    let stopped = VmRecord::default();
+    let mut left = VmRecord::default();
+    left.vm.is_running = true;
+    left.residence.leave("dr1:/m", 1);
+    let recorded = |record| {
+        let waiting = [(String::new(), "dr1:/m".into())].into();
+        let vms = Survey { records: vec![("/m".into(), record)], waiting, ..Survey::default() };
+        with(Local { vms, ..Local::default() })
+    };
     let others = [
+        (recorded(stopped), Warning, "vm_waits", "dr1:/m"),
+        (recorded(left), Critical, "vm_runs_twice", "dr1:/m"),
         (with(Local { vms, ..Local::default() }), Critical, "storage_missing", "storage ds1"),
         (Machine::default(), Unknown, "no_mounts", "no lunfs volume"),
         (

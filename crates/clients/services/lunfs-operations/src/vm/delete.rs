@@ -105,7 +105,11 @@ fn stored_copies(managed: &Managed, others: &Others) -> Result<Vec<String>> {
             let kind = stem.rsplit_once('.').map_or("", |(_, kind)| kind);
             let has_state = ["replica", "test"].contains(&kind) || kind.starts_with("promoted-");
             let is_named = has_state || stem == managed.vm.name || dir.ends_with(decode(&stem));
-            if of_state.iter().any(|start| encode(&path).starts_with(start)) {
+            let is_state = path.extension().is_some_and(|end| end == "nvram" || end == "tpm");
+            // A command that was killed has left it.
+            let is_left =
+                is_state && path.is_file() && owners::of(&path)?.as_deref() == Some(managed.uuid());
+            if is_left || of_state.iter().any(|start| encode(&path).starts_with(start)) {
                 all.push(path);
             } else if is_named
                 && path.extension() == Some("xml".as_ref())

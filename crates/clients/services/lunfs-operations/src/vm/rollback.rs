@@ -10,6 +10,7 @@
 //!   nothing sees a VM that is partly rolled back, and repeating the command completes it.
 //! - The hook starts the exports and then reads the marks. This sets the marks and then looks for
 //!   exports. Whichever comes second sees the other.
+//! - If the snapshot has none of the present disks, the record takes the place of the marks.
 
 use std::fs;
 use std::io::Write as _;
@@ -21,13 +22,13 @@ use lunfs_api::request;
 use lunfs_cli::vm::NamedSnapshot;
 use lunfs_cli::vm_output::RolledBack;
 use lunfs_client::disk::Disk;
-use lunfs_client::failure::{refuse, require};
+use lunfs_client::failure::{is_refused_by, refuse, require};
 use lunfs_client::terminal::out::errln;
 use lunfs_format::xattr::ROLLBACK_XATTR;
 use lunfs_mover::points;
 use lunfs_paths::series;
 use lunfs_rules::advice;
-use lunfs_rules::disk_state::Operation;
+use lunfs_rules::disk_state::{Condition, Operation};
 use lunfs_sys::text::{decode, encode};
 use lunfs_sys::{FILE_EXPORTS, random_bytes};
 use lunfs_vm::libvirt::copy::{NewFiles, StatePaths};
@@ -40,6 +41,7 @@ use super::snapshots::Snapshot;
 use crate::managed::{Access, Managed, has_local_state};
 use crate::saved_vm::SavedVm;
 use crate::stored::{NVRAM, TPM};
+use crate::vm_files::is_shared;
 use crate::{placement, power};
 
 /// UEFI variables or a TPM as they are to be.
@@ -165,6 +167,21 @@ pub fn ensure_own(managed: &Managed, disks: &[Disk], states: &[State]) -> Result
     Ok(())
 }
 
+/// Fails if a guest has a disk of its own, or is about to open its export.
+fn ensure_no_guest(disk: &Disk) -> Result<()> {
+    if is_shared(disk)? {
+        return Ok(());
+    }
+    // An unfinished restore may have marked it, or may still fill it.
+    let is_harmless = |why: &anyhow::Error| {
+        is_refused_by(why, Condition::RollingBack) || is_refused_by(why, Condition::Receiving)
+    };
+    for operation in [Operation::Start, Operation::Rename] {
+        disk.check(operation).or_else(|why| if is_harmless(&why) { Ok(()) } else { Err(why) })?;
+    }
+    Ok(())
+}
+
 /// While a disk has a mark, no VM starts with it.
 pub fn set_marks(disks: &[Disk], name: Option<&str>) -> Result<()> {
     let value = name.map(str::as_bytes);
@@ -189,8 +206,15 @@ pub fn run(
     is_idle.and_then(|()| managed.fetch()).with_context(unchanged)?;
     let text = definition(&managed, disks, &saved).with_context(unchanged)?;
     let states = states(&text, &saved)?;
+    let mut unmarked = managed.drives()?;
+    if unmarked.iter().any(|(_, own)| disks.iter().any(|disk| disk.shown() == own.shown())) {
+        unmarked.clear();
+    }
+    unmarked.retain(|(file, _)| file.is_written);
+    let check_unmarked = || unmarked.iter().try_for_each(|(_, disk)| ensure_no_guest(disk));
     let check = || {
         managed.ensure_stopped()?;
+        check_unmarked()?;
         disks.iter().try_for_each(|disk| disk.check(Operation::Rollback))
     };
     check().and_then(|()| ensure_own(&managed, disks, &states)).with_context(unchanged)?;
@@ -233,6 +257,7 @@ pub fn run(
         return Err(why.context(if is_undone { unchanged() } else { unfinished() }));
     }
     let complete = || {
+        check_unmarked()?;
         for disk in disks {
             disk.call(request::Rollback { path: disk.path(), name: snapshot.full_name.clone() })?;
         }

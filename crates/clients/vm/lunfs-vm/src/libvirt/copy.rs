@@ -111,14 +111,14 @@ impl Xml<'_> {
         for disk in &new.disks {
             point(&|layer| disk.replaces(layer), &disk.path);
         }
-        if let Some(path) = new.variables.as_ref().filter(|_| self.varstore().is_none()) {
+        if let (Some(path), None) = (&new.variables, self.varstore()) {
             point(&|layer| layer.node.has_tag_name("nvram"), path);
         }
         let is_local = matches!(self.tpm_state(), Some(TpmState::Local(_)));
         if let Some(path) = new.tpm.as_ref().filter(|_| !is_local) {
             point(&|layer| layer.node.has_tag_name("backend"), path);
         }
-        if let Some(path) = new.variables.as_ref().filter(|_| self.varstore().is_some()) {
+        if let (Some(path), Some(_)) = (&new.variables, self.varstore()) {
             edits.extend(self.set_variables(path));
         }
         // With it, a restored copy of a node would write beside the cluster that still runs.

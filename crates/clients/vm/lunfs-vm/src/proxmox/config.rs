@@ -81,7 +81,7 @@ fn storage_of(volume: &str) -> Option<&str> {
 pub(super) fn meta_of_copy(list: &str) -> Option<String> {
     let is_kept = |part: &&str| !part.starts_with("uid=") && !part.starts_with("rtime=");
     let kept = Vec::from_iter(list.split(',').filter(is_kept)).join(",");
-    (!kept.is_empty()).then(|| format!("meta: {kept}"))
+    if kept.is_empty() { None } else { Some(format!("meta: {kept}")) }
 }
 
 /// A number as a UUID.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a domain that has nothing to do with the volumes waits for none of them.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -17,7 +18,7 @@ use super::census::Everyone;
 use super::copies::{self, Moment};
 use super::notes::{self, REFUSED, RESTORING};
 use super::registry::{Entry, Registry};
-use super::{owners, upkeep};
+use super::{owners, residence, upkeep};
 use crate::attach::backing::is_on_volume;
 use crate::libvirt::Domain;
 use crate::summary;
@@ -68,8 +69,10 @@ impl<'x> Subject<'x> {
         warn(copies::expect_arrival(&self.registry, &self.domain));
     }
 
-    /// Fails if it must not start. HA has judged the definition of a workload.
-    pub fn admit(&self, is_workload: bool) -> Result<()> {
+    /// Fails if it must not start. HA has judged the definition of a workload. For any other, it
+    /// returns the stored disks by which it has gone.
+    pub fn admit(&self, is_workload: bool) -> Result<Option<BTreeSet<String>>> {
+        let mut disks = None;
         notes::take(REFUSED, &self.vm.uuid)?;
         let is_restore = notes::take(RESTORING, &self.vm.uuid)?;
         if !is_workload {
@@ -78,6 +81,7 @@ impl<'x> Subject<'x> {
             compared
                 .iter()
                 .try_for_each(|(entry, standing)| self.ensure_current(entry, *standing))?;
+            disks = compared.map(|(entry, _)| entry.record.vm.disks);
             if let Some(entry) = self.registry.find(&self.vm.uuid)? {
                 if is_restore {
                     self.ensure_memory_fits(&entry)?;
@@ -85,7 +89,21 @@ impl<'x> Subject<'x> {
                 self.forget_arrival(&entry);
             }
         }
-        self.claim_files(is_workload)
+        self.claim_files(is_workload).map(|()| disks)
+    }
+
+    /// Fails if a failover or a rollback has come since [`Subject::admit`] has returned these
+    /// disks. Each changes the record and then looks for exports, which exist by now.
+    pub fn ensure_still_admitted(&self, disks: Option<&BTreeSet<String>>) -> Result<()> {
+        let Some(Entry { record, .. }) = self.registry.find(&self.vm.uuid)? else { return Ok(()) };
+        residence::ensure_here(&record)?;
+        require!(
+            disks.is_none_or(|then| *then == record.vm.disks),
+            Busy,
+            "{} has just got other disks; start it again",
+            self.vm.name
+        );
+        Ok(())
     }
 
     fn ensure_volumes_answer(&self) -> Result<()> {
