@@ -55,7 +55,7 @@ fn an_instant_restore_of_an_older_backup_keeps_the_snapshots_on_the_disk_that_it
 /// A `vm add` that was killed before its definition had left that file, with the keys of the TPM.
 #[test_needs(fuse)]
 fn a_deleted_vm_leaves_no_state_that_names_it() {
-    machine("left").ok("cp -a a/web/web.tpm a/web/web-2.tpm; echo other >a/web/other.tpm
+    machine("left").ok("mv a/web/web.tpm a/web/web-2.tpm; echo other >a/web/other.tpm
         lunfs vm delete --yes web; [ \"$(ls a/web)\" = other.tpm ]");
 }
 

@@ -96,13 +96,17 @@ pub fn run(params: &Params) -> Result<Measurement> {
     )?;
     let sent =
         verify_boot(&world, &first, "lunfs ha add db --priority 7; lunfs ha start db", [0, 0])?;
-    print!("{}", first.run("lunfs replicate --all-vms --to m2:/run/ds9; lunfs status")?);
+    // HA warns of a site with one machine.
+    print!(
+        "{}",
+        first.run("lunfs replicate --all-vms --to m2:/run/ds9; lunfs status || [ $? = 1 ]")?
+    );
     first.kill()?;
 
     verify_boot(&world, &second, "lunfs vm failover db --test --start | tee said", [sent, 1])?;
     second.run(r#"eval "$(sed -n 's/.*to end the test, run: //p' said)""#)?;
     verify_boot(&world, &second, "lunfs vm failover --all --start", [sent, 1])?;
-    second.run("lunfs ha info db --json | grep '\"priority\": *7'")?;
+    second.run("lunfs ha status --json | grep '\"priority\": *7'")?;
 
     // Its agent is to start the outdated guest.
     let first = boot(&world, "m1", "")?;
